@@ -132,6 +132,9 @@ func mounting(strategy string) bool {
 	return strings.Contains(strategy, "stream") || strings.Contains(strategy, "lazy") || strings.Contains(strategy, "muster")
 }
 
+// isStudysFirstPull reports whether 'muster study' has staged a new image, which has no index. Only its run IDs contain the strategy.
+func (r *run) isStudysFirstPull() bool { return strings.Contains(r.ID, "/muster-mounted/") }
+
 // Lazy says which images a strategy that can mount images did mount: others it pulled after all.
 type lazy struct {
 	Mounted map[string]bool    `json:"mounted"` // by image
@@ -147,7 +150,7 @@ func lazyOf(runs []run) map[string]lazy {
 	all := map[string]lazy{}
 	group := map[string][]*run{}
 	for i := range runs {
-		if r := &runs[i]; mounting(r.Strategy) {
+		if r := &runs[i]; mounting(r.Strategy) && !r.isStudysFirstPull() {
 			group[r.Strategy+"|"+r.Content] = append(group[r.Strategy+"|"+r.Content], r)
 		}
 	}
@@ -178,6 +181,9 @@ func lazyOf(runs []run) map[string]lazy {
 func (l lazy) mounts(r *run) bool {
 	if m, ok := l.Mounted[r.Image]; ok {
 		return m
+	}
+	if r.isStudysFirstPull() {
+		return false
 	}
 	if r.Layers == 0 {
 		return l.Most

@@ -109,7 +109,10 @@ func (s *Scenario) fitRegistry() []string {
 		rate.Mid, verdict = math.Sqrt(seen*rate.High), "its limit was not reached"
 	}
 	// muster does not unpack, so its complete pulls can prove a higher rate than plain ones.
-	isComplete := func(r *run) bool { return m.staged(r) && r.Strategy == completeStart }
+	isComplete := func(r *run) bool {
+		fetchedAll := r.Strategy == completeStart || r.isStudysFirstPull()
+		return fetchedAll && m.staged(r)
+	}
 	if proven := m.deliveries(isComplete, s.Registry)[1]; proven > rate.Mid {
 		seen, rate, verdict = proven, Range{proven / 1.25, proven, max(rate.High, 2*proven)}, "it may be faster"
 	}

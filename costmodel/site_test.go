@@ -133,3 +133,30 @@ func TestMustersPullsProveTheLink(t *testing.T) {
 		}
 	}
 }
+
+// A study behind a link of 4 MB/s. Its mounts have no index, so they take as long as the download.
+func TestStudysMountsAreFirstPulls(t *testing.T) {
+	var events []Event
+	for strategy, rate := range map[string]float64{"skopeo-umoci": 3.8e6, "muster-mounted": 4e6} {
+		for _, bytes := range []float64{1.5e9, 3e9} {
+			events = append(events, Event{
+				Run: fmt.Sprint("study/", strategy, "/", bytes), Strategy: strategy, Image: fmt.Sprint("localhost:5000/app:", bytes),
+				Content: ContentApp, TotalBytes: bytes, NewBytes: bytes, ClusterNodes: 1, Node: "n", Pull: bytes / rate,
+			})
+		}
+	}
+	m, err := Fit(events, "site")
+	if err != nil {
+		t.Fatal(err)
+	}
+	s := Scenario{Images: sequence(1, true, 1000, 1000, 1000), Hosts: 1, Model: m, Registry: "localhost:5000", Parameters: Defaults(m, "")}
+	s.Parameters.Give(ParamPrice, exactly(1), "")
+	e, err := Estimate(s)
+	if err != nil {
+		t.Fatal(err)
+	}
+	first, known := e.Outcome(StrategyFirst).Median.Mid, e.Outcome(StrategyKnown).Median.Mid
+	if first < 700 || first > 825 || known > 75 || strings.Contains(fmt.Sprint(e.Notes), "no data on") {
+		t.Errorf("the first pull takes %g s, and a start from peers %g s: %q", first, known, e.Notes)
+	}
+}

@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"maps"
 	"math"
+	"slices"
 )
 
 // A Strategy is a way to bring images to hosts.
@@ -155,7 +156,7 @@ func (s *Scenario) withMuster(strategy string, p piece, v, known values) start {
 		lazy = st.indexed(1)
 	}
 	lazy.seconds = min(lazy.seconds, first.seconds)
-	if mount := v[paramSiteMount]; mount > 0 {
+	if mount := v[paramSiteMount]; mount > 0 && strategy != StrategyKnown { // the site's starts have waited for the registry
 		lazy.seconds = max(lazy.seconds, min(mount+st.read(), first.seconds))
 	}
 	return lazy
@@ -213,7 +214,9 @@ func (s *Scenario) predict(images []piece) (notes []string) {
 			pulls[i].hosts = pulls[i].pullers()
 		}
 		notes = plain.extrapolation("plain pulls", pulls)
-		if _, ok := plain.model.Growth(s.Registry); !ok && s.Registry != "" {
+		_, isNamed := plain.model.Growth(s.Registry)
+		isMeasured := slices.ContainsFunc(plain.model.Runs, func(l learned) bool { return l.plain() && Registry(l.Image) == s.Registry })
+		if !isNamed && !isMeasured && s.Registry != "" {
 			notes = append(notes, fmt.Sprintf("Extrapolated: there is no data on %s; plain pulls are those of other registries.", s.Registry))
 		}
 	}
