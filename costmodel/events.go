@@ -210,7 +210,7 @@ func WriteEvents(w io.Writer, events []Event) error {
 // Usable drops the events that say nothing: pulls of layers that were there already or that shared their host with others, and
 // kubelet's events for pulls that muster has reported too.
 func Usable(events []Event) []Event {
-	return slices.DeleteFunc(withoutDuplicates(events), func(e Event) bool { return e.cached() || e.Concurrent > 1 })
+	return slices.DeleteFunc(withoutDuplicates(events), func(e Event) bool { return e.cached() || e.Concurrent > 1 || e.Strategy == conversion })
 }
 
 func (e Event) cached() bool {

@@ -62,6 +62,9 @@ const (
 	completeStart = "muster-complete"
 )
 
+// conversion is the strategy of a job's pull to a file, which says nothing about a start.
+const conversion = "muster-pull"
+
 // staged reports whether muster transferred the whole image during a run.
 func (m *Model) staged(r *run) bool {
 	return r.Content == ContentApp && r.New > 0 && byMuster(r.Strategy) && r.Strategy != lazyStart && !m.mounts(r)

@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"math"
 
+	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/costmodel"
 )
 
@@ -16,6 +17,10 @@ type Site struct {
 // Events are the hosts that got ready, in the columns of the study: pull_s is a host's own waiting, for the readiness that the strategy
 // names and then in reads, less Host.Overlap. new_bytes is what it did not have when the job asked.
 func Events(r *Report, s Site) (events []costmodel.Event) {
+	strategy := "muster-" + string(r.Asked)
+	if r.isPull {
+		strategy = "muster-" + control.PartPull
+	}
 	for _, h := range r.done() {
 		if h.Took == 0 && h.ReadWait == 0 { // nobody has waited here, which a fit would take for a warm start
 			continue
@@ -27,7 +32,7 @@ func Events(r *Report, s Site) (events []costmodel.Event) {
 			concurrent = 1 + max(1, int(math.Round(h.Overlap/share)))
 		}
 		events = append(events, costmodel.Event{
-			Run: fmt.Sprintf("%s@%s", r.Stage, r.Began.UTC().Format("20060102T150405.000")), Experiment: s.Experiment, Strategy: "muster-" + string(r.Asked), Image: r.Image,
+			Run: fmt.Sprintf("%s@%s", r.Stage, r.Began.UTC().Format("20060102T150405.000")), Experiment: s.Experiment, Strategy: strategy, Image: r.Image,
 			Content: costmodel.ContentApp, TotalBytes: float64(r.Size), NewBytes: float64(fresh), Layers: float64(r.Layers), ClusterNodes: r.Nodes,
 			InstanceType: s.Instance, Node: h.Host, Start: h.Start, Pull: share, Suspect: fresh == 0, Concurrent: concurrent,
 		})

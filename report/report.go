@@ -67,6 +67,8 @@ type Report struct {
 
 	Instance string   `json:"instance,omitempty"` // the hosts' instance type, if the scheduler knows it and all have the same
 	Notes    []string `json:"notes,omitempty"`    // what is missing or assumed
+
+	isPull bool // see control.PartPull
 }
 
 // Reuse says what hosts took from layers of the image's earlier versions.
@@ -194,6 +196,7 @@ func (r *Report) add(v *visit, e *Earlier) {
 			h.Phases[name] = max(0, began+t.Seconds())
 		}
 	}
+	r.isPull = r.isPull || v.phases[control.PartPull] > 0
 	r.addReuse(&h, c.State, began)
 	if note := c.State.Fallback; note != "" && !slices.Contains(r.Notes, note) {
 		r.Notes = append(r.Notes, note)

@@ -128,3 +128,11 @@ func TestRequeueThatOneNodeHasCaused(t *testing.T) {
 		t.Errorf("%+v, %v", r, err)
 	}
 }
+
+func TestPullOfABatchScript(t *testing.T) {
+	r := onOneNode(t, 1, func(_ int, c *control.Record) { c.StartWait.Spans[0].Name, c.StartWait.IdleNodes = control.PartPull, 3 })[0]
+	near(t, "waiting", r.Waiting, 40)
+	if events := report.Events(r, report.Site{}); len(events) != 1 || len(costmodel.Usable(events)) != 0 {
+		t.Errorf("a fit would take it for a start: %+v", events)
+	}
+}
