@@ -78,8 +78,21 @@ func isSoleTerminalUser() bool {
 	if unix.Getpgrp() == os.Getpid() {
 		return !isAnonymousPipe(unix.Stdout) && !isAnonymousPipe(unix.Stderr)
 	}
-	parentSleepsIn, _ := os.ReadFile(fmt.Sprintf("/proc/%d/wchan", os.Getppid()))
-	return string(parentSleepsIn) == "do_wait" && term.IsTerminal(unix.Stdin) && term.IsTerminal(unix.Stdout)
+	return isAwaitedByScript() && term.IsTerminal(unix.Stdin) && term.IsTerminal(unix.Stdout)
+}
+
+// isAwaitedByScript reports whether the caller's parent, and each further ancestor in its process group, is waiting for a child.
+func isAwaitedByScript() bool {
+	for pid := os.Getppid(); ; {
+		sleepsIn, _ := os.ReadFile(fmt.Sprintf("/proc/%d/wchan", pid))
+		if string(sleepsIn) != "do_wait" {
+			return false
+		}
+		pid = statOf(pid).parent
+		if pid == 0 || statOf(pid).group != unix.Getpgrp() {
+			return true
+		}
+	}
 }
 
 // isShellJob reports whether a shell with job control has started this process as the first of a job.

@@ -216,6 +216,10 @@ until read -ra stat </proc/$$/stat; [ ${stat[7]} = $$ ]; do sleep 0.05; done; ec
 		"the caller reads meanwhile": {
 			inScript(`mkfifo ready; $RUN $IMAGE sh -c 'echo >&3; sleep 600' 3>ready <&0 & read x <ready; read x; kill $!; echo got-$x`) + "\na\n", "got-a",
 		},
+		"the caller of a wrapper script reads meanwhile": {
+			inScript(`mkfifo begun end; ($RUN $IMAGE sh -c 'echo >&3; read x <&4' 3>begun 4<>end; :) <&0 & read x <begun; read x; echo >end; wait; echo got-$x`) +
+				"\na\n", "got-a",
+		},
 		"a script decides how its children end": {
 			`$RUN $IMAGE sh -c 'sleep 600 & trap "kill -USR1 $!; wait $!; echo end\$?; exit" TERM; echo up$?; while :; do sleep 0.05; done' &` + "\n",
 			"up0", "kill %1\n", "end138",
