@@ -64,13 +64,17 @@ func (c *Chain) roundTrip() int64 { return min(c.link.roundTrip(), c.o.Window/8/
 // of the time.
 func (c *Chain) segment() int64 { return max(minSegment, 4*c.roundTrip()) }
 
-// width returns how many streams and prefetches may run at once.
-func (c *Chain) width() int {
+// width returns how many streams and prefetches may run at once, for another of class cl to start.
+func (c *Chain) width(cl class) int {
 	usual := c.o.Requests - c.o.Reserved
 	if c.o.Ramp == nil || time.Since(c.waited) > recentWait {
 		return usual
 	}
-	return max(usual, min(c.o.Ramp.Requests(), policy.NodeRequests*3/4))
+	wanted := c.o.Ramp.Requests()
+	if cl == prefetch {
+		wanted = c.o.Ramp.BesideReaders()
+	}
+	return max(usual, min(wanted, policy.NodeRequests*3/4))
 }
 
 // measure tells Options.Ramp of n bytes that f has received, and starts the requests that it adds.

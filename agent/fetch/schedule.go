@@ -241,7 +241,7 @@ func (c *Chain) dispatch() {
 // next dequeues the first request that may start now, or returns nil.
 func (c *Chain) next() *request {
 	total := c.running[demand] + c.running[streaming] + c.running[prefetch]
-	background, width := total-c.running[demand], c.width()
+	background := total - c.running[demand]
 	for cl := range classes {
 		q := c.queue[cl]
 		for len(q) > 0 && (q[0].dead || q[0].class != cl || q[0].state != queued) {
@@ -251,6 +251,7 @@ func (c *Chain) next() *request {
 		if len(q) == 0 || c.parked[cl] >= c.o.Requests {
 			continue
 		}
+		width := c.width(cl)
 		allBusy := total >= max(width, background)+c.o.Reserved // the width may have shrunk
 		onlyReservedFree := cl != demand && background >= width
 		if allBusy || onlyReservedFree {

@@ -37,7 +37,7 @@ func (s *stream) fillWindow() {
 		return
 	}
 	segment := c.segment()
-	limit := s.pos + min(c.o.Window, 2*int64(c.width())*segment)
+	limit := s.pos + min(c.o.Window, 2*int64(c.width(streaming))*segment)
 	for s.planned = max(s.planned, s.pos); s.planned < b.ref.Size && s.planned+segment <= limit; s.planned += segment {
 		for _, gap := range b.cache.get().Missing(ztoc.Range{Start: s.planned, End: min(s.planned+segment, b.ref.Size)}) {
 			c.cover(b, gap, streaming, coverOptions{stream: s, group: s.group, storeOnly: true})

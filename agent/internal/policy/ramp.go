@@ -17,7 +17,9 @@ const (
 	sampleBytes = 512 << 10
 	// staleIntervals is for how long requests must be far slower than the best rate, before that no longer counts.
 	staleIntervals = 15
-	retreatFor     = time.Minute
+	// minReaderRate, in bytes per second, is the share of the link that further requests leave to each one; see BesideReaders.
+	minReaderRate = 2e6
+	retreatFor    = time.Minute
 )
 
 // A Ramp says how many requests a download keeps open while somebody waits for it: half as many again as would carry its
@@ -33,10 +35,11 @@ type Ramp struct {
 	bytes    int64
 	inFlight int // the most at one time
 
-	best     float64 // bytes per second of one request
-	stale    int     // consecutive intervals that call for fewer requests than were open
-	probed   float64 // the throughput at which best was last forgotten
-	requests int
+	best       float64 // bytes per second of one request
+	stale      int     // consecutive intervals that call for fewer requests than were open
+	probed     float64 // the throughput at which best was last forgotten
+	requests   int
+	throughput float64 // of the last interval
 
 	ceiling   int // applies for retreatFor
 	retreated time.Time
@@ -68,7 +71,7 @@ func (r *Ramp) adjust(throughput float64) {
 	if r.stale >= staleIntervals && hasChanged {
 		r.best, r.probed = 0, throughput
 	}
-	r.best = max(r.best, throughput/float64(r.inFlight))
+	r.throughput, r.best = throughput, max(r.best, throughput/float64(r.inFlight))
 	r.requests = int(math.Round(rampGain * throughput / r.best))
 	r.stale++
 	if r.requests >= r.inFlight {
@@ -92,4 +95,12 @@ func (r *Ramp) Requests() int {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	return r.requests
+}
+
+// BesideReaders is Requests for a prefetch beside a running program. The range that the program waits for gets only one request's
+// share of the link, so on a slow link even a few more requests would delay it.
+func (r *Ramp) BesideReaders() int {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return min(r.requests, int(math.Ceil(r.throughput/minReaderRate)))
 }

@@ -24,7 +24,7 @@ func TestRampGrowsWhileThroughputDoes(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			var r Ramp
 			for _, d := range []time.Duration{2 * time.Second, time.Minute} {
-				if got := download(&r, d, c.link, c.perResponse); got != c.want {
+				if got := download(&r, d, c.link, c.perResponse); got != c.want || r.BesideReaders() < c.want {
 					t.Errorf("%+v: %d requests after %v", c, got, d)
 				}
 			}
@@ -66,7 +66,7 @@ func TestRampStaysOnASlowLink(t *testing.T) {
 				for range open {
 					r.Received(burst, open)
 				}
-				if r.Requests() > 14 {
+				if r.Requests() > 14 || r.BesideReaders() > 2 {
 					t.Fatalf("bursts of %d bytes: %d requests", burst, r.Requests())
 				}
 			}
