@@ -170,7 +170,7 @@ func (f *finder) findPublished(ctx context.Context, pullSmall func(*foundIndex) 
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	g, layerCtx := panics.WithContext(ctx)
-	g.SetLimit(2 * minPulls)
+	g.SetLimit(2 * parallelPulls())
 
 	var found *foundIndex
 	var gaveUp, locationFailed bool

@@ -55,7 +55,7 @@ func (im *Image) openWarm() bool {
 		return true
 	}
 	_ = w.Close()
-	im.o.Log.Warn("ignoring the cached startup data", "cause", err)
+	im.o.Log.Info("ignoring the cached startup data", "cause", err)
 	im.dropWarm()
 	return false
 }
