@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"os"
 	"os/exec"
+	"path/filepath"
 	"strconv"
 	"strings"
 	"syscall"
@@ -54,7 +55,7 @@ func (q Question) Ask(ctx context.Context, command string) (reason string) {
 	ctx, cancel := context.WithTimeout(ctx, Timeout)
 	defer cancel()
 	var output tail
-	cmd := exec.CommandContext(ctx, command, q.Name, q.Digest, strconv.FormatUint(uint64(q.UID), 10), q.Manifest)
+	cmd := exec.CommandContext(ctx, command, withoutDotDot(q.Name), q.Digest, strconv.FormatUint(uint64(q.UID), 10), q.Manifest)
 	cmd.Dir, cmd.Stdout, cmd.Stderr, cmd.WaitDelay = "/", &output, &output, time.Second
 	cmd.Env = environment()
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setsid: true}
@@ -67,6 +68,17 @@ func (q Question) Ask(ctx context.Context, command string) (reason string) {
 		return fmt.Sprintf("%s did not answer within %v", command, Timeout)
 	}
 	return cmp.Or(output.lastLine(), err.Error())
+}
+
+// withoutDotDot keeps a path from beginning with a directory that its file is not in.
+func withoutDotDot(name string) string {
+	i := strings.LastIndex(name+"/", "/../")
+	if !filepath.IsAbs(name) || i < 0 {
+		return name
+	}
+	dir, rest := name[:i+len("/..")], name[i+len("/.."):]
+	resolved, _ := filepath.EvalSymlinks(dir) // root may be unable to enter it
+	return filepath.Join(cmp.Or(resolved, dir), rest)
 }
 
 // environment leaves out the job's variables, so that the answer does not depend on the user's modules or credentials.
