@@ -73,4 +73,7 @@ func TestQuickStartWithoutRouteOut(t *testing.T) {
 	a.refuses("muster doctor "+private, h1, "fail  registry   the agent on h0")
 	a.sh("systemctl stop muster-agent.service", a.Ctl)
 	a.refuses("muster doctor", h1, "fail  seeds")
+	if r := a.Run(ada, "srun", "sh", "-c", "rm app.sif; "+pull); r.Code == 0 {
+		t.Errorf("a pull has written a version that nobody could confirm: %+v", r)
+	}
 }

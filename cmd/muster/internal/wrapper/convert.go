@@ -50,6 +50,7 @@ type conversion struct {
 	Output string // an empty file, which is deleted after a failure
 	// Background is true if a container runs during the conversion. The layers are then already in Apptainer's cache.
 	Background bool
+	Confirmed  bool   // as in open.Opener
 	Warns      bool   // the user sees the sentences about fallbacks, which go to standard output
 	Scratch    string // temporary directory, deleted afterwards; holds the layers unless Background is set
 }
@@ -126,7 +127,9 @@ func (c *call) convert(ctx context.Context, s source, file string) error {
 	if isVerbose() || c.showsProgress() {
 		notes = os.Stderr
 	}
-	return conversion{Source: s, Output: file, Scratch: scratch.path(), Warns: !c.isSet("silent")}.run(ctx, notes)
+	v := conversion{Source: s, Output: file, Scratch: scratch.path(), Warns: !c.isSet("silent")}
+	v.Confirmed = !c.Starts() && s.Digest == "" // the user keeps the file, and no lookup has confirmed its tag yet
+	return v.run(ctx, notes)
 }
 
 func (v conversion) run(ctx context.Context, notes io.Writer) error {
@@ -157,7 +160,7 @@ func Convert(ctx context.Context, opener open.Opener, argument string, notes io.
 		return err
 	}
 	opener = v.Source.withCache(opener)
-	opener.Notify, opener.Pulls = open.PrintTo(os.Stdout), !v.Background
+	opener.Notify, opener.Pulls, opener.Confirmed = open.PrintTo(os.Stdout), !v.Background, v.Confirmed
 	applyLimits(opener.Config, v.Source.Limits)
 	if v.Background {
 		applyLimits(opener.Config, backgroundLimits)
