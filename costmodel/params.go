@@ -98,11 +98,14 @@ func (p Parameters) setMuster(m *Model) {
 	if m.Warm.Mid > 0 {
 		p.set(ParamWarm, "s", m.Warm, Fitted, "time to mount a cached image: "+source)
 	}
-	if f, ok := m.Mount["muster-mounted|"+ContentApp]; ok {
-		if lazy, ok := m.Mount[lazyStart+"|"+ContentApp]; ok { // A study's other mounts have no index.
-			f.Fixed = min(f.Fixed, lazy.Fixed)
+	var mounts []float64
+	for _, strategy := range []string{"muster-mounted", lazyStart} {
+		if f, ok := m.Mount[strategy+"|"+ContentApp]; ok {
+			mounts = append(mounts, f.Fixed)
 		}
-		p.set(paramSiteMount, "s", around(f.Fixed, 1.5), Fitted, "time for muster to mount an image lazily: "+source)
+	}
+	if len(mounts) > 0 {
+		p.set(paramSiteMount, "s", around(slices.Min(mounts), 1.5), Fitted, "time for muster to mount an image lazily: "+source)
 	}
 	if r, ok := m.Ramp[ContentApp]; ok && m.Plain() != m {
 		for _, name := range []string{ParamRamp, "site-ramp"} { // the JSON of earlier releases has the second

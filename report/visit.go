@@ -124,14 +124,14 @@ func (v *visit) took() float64 {
 	return length(v.own)
 }
 
-// isRetriedBy reports whether the job went on waiting between v and the node's next visit. endedAt is when the scheduler last
+// isRetriedBy reports whether the job went on waiting between v and the node's next visit. ends are when the scheduler has
 // ended the job, which only the nodes that were still waiting record.
-func (v *visit) isRetriedBy(next *visit, endedAt int64) bool {
+func (v *visit) isRetriedBy(next *visit, ends []int64) bool {
 	gap := retryGap
 	if v.Job == containerdJob {
 		gap = kubeletRetryGap
 	}
-	endedBetween := v.start < endedAt && endedAt <= next.start
+	endedBetween := slices.ContainsFunc(ends, func(end int64) bool { return v.start < end && end <= next.start })
 	wasEnded := v.State.Over || endedBetween
 	wasRequeued := wasEnded && v.Job != containerdJob
 	return !v.isReady() && !wasRequeued && next.start-v.end <= int64(gap)
@@ -166,13 +166,13 @@ func (v *visit) addRetry(next *visit) {
 func visitsOf(records []control.Record) (visits []*visit) {
 	slices.SortStableFunc(records, func(a, b control.Record) int { return a.Began.Compare(b.Began) })
 	last := map[string]*visit{} // by node, if a job has asked there
-	var endedAt int64
+	var ends []int64
 	for _, c := range records {
 		v := newVisit(c)
 		if c.State.Over {
-			endedAt = v.end
+			ends = append(ends, v.end)
 		}
-		if earlier := last[c.State.Host]; earlier != nil && v.asked && earlier.isRetriedBy(v, endedAt) {
+		if earlier := last[c.State.Host]; earlier != nil && v.asked && earlier.isRetriedBy(v, ends) {
 			earlier.addRetry(v)
 			continue
 		}

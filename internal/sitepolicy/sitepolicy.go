@@ -54,13 +54,17 @@ func (q Question) Ask(ctx context.Context, command string) (reason string) {
 	}
 	ctx, cancel := context.WithTimeout(ctx, Timeout)
 	defer cancel()
+	name, err := withoutDotDot(q.Name)
+	if err != nil {
+		return fmt.Sprintf(`name it without "..": %v`, err)
+	}
 	var output tail
-	cmd := exec.CommandContext(ctx, command, withoutDotDot(q.Name), q.Digest, strconv.FormatUint(uint64(q.UID), 10), q.Manifest)
+	cmd := exec.CommandContext(ctx, command, name, q.Digest, strconv.FormatUint(uint64(q.UID), 10), q.Manifest)
 	cmd.Dir, cmd.Stdout, cmd.Stderr, cmd.WaitDelay = "/", &output, &output, time.Second
 	cmd.Env = environment()
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setsid: true}
 	cmd.Cancel = func() error { return syscall.Kill(-cmd.Process.Pid, syscall.SIGKILL) }
-	err := cmd.Run()
+	err = cmd.Run()
 	switch {
 	case err == nil, errors.Is(err, exec.ErrWaitDelay): // it has left a helper, such as gpg-agent
 		return ""
@@ -71,14 +75,14 @@ func (q Question) Ask(ctx context.Context, command string) (reason string) {
 }
 
 // withoutDotDot keeps a path from beginning with a directory that its file is not in.
-func withoutDotDot(name string) string {
+func withoutDotDot(name string) (string, error) {
 	i := strings.LastIndex(name+"/", "/../")
 	if !filepath.IsAbs(name) || i < 0 {
-		return name
+		return name, nil
 	}
 	dir, rest := name[:i+len("/..")], name[i+len("/.."):]
-	resolved, _ := filepath.EvalSymlinks(dir) // root may be unable to enter it
-	return filepath.Join(cmp.Or(resolved, dir), rest)
+	resolved, err := filepath.EvalSymlinks(dir) // root may be unable to enter it
+	return filepath.Join(resolved, rest), err
 }
 
 // environment leaves out the job's variables, so that the answer does not depend on the user's modules or credentials.

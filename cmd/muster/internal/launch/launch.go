@@ -72,7 +72,7 @@ func (e Environment) isFluxParallel() bool {
 // IdleNodes returns the number of a Slurm job's other nodes if this process is part of its batch script, and otherwise 0.
 func (e Environment) IdleNodes() int {
 	nodes, _ := strconv.Atoi(e.Get("SLURM_JOB_NUM_NODES"))
-	if isRank, _ := e.mpirun(); isRank || e.Get("SLURM_STEP_ID") != "" {
+	if e.IsTask() || e.Get("SLURM_STEP_ID") != "" || e.Get("FLUX_JOB_ID") != "" {
 		return 0
 	}
 	return max(nodes-1, 0)

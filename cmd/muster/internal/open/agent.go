@@ -49,7 +49,6 @@ func (p Opener) lease(ctx context.Context, q control.StageRequest, o image.Optio
 // done ends the time that reports count for a pull.
 func (p Opener) openWhole(ctx context.Context, name string, ref origin.Reference, o image.Options) (_ *image.Image, done func(), _ error) {
 	s := start{Opener: p, launch: launch.Current(), name: name, ref: ref, options: o}
-	record := newSoloRecord(s.launch, ref.String())
 	var agentErr error
 	var needsLayers bool
 	var leave func()
@@ -65,6 +64,7 @@ func (p Opener) openWhole(ctx context.Context, name string, ref origin.Reference
 		return nil, nil, agentErr
 	}
 	recordsItself := leave == nil && p.Pulls && s.launch.Job != ""
+	record := newSoloRecord(s.launch, ref.String())
 	if recordsItself {
 		record.observe(&o)
 	}
@@ -72,6 +72,8 @@ func (p Opener) openWhole(ctx context.Context, name string, ref origin.Reference
 	if err != nil {
 		if leave != nil {
 			leave()
+		} else if recordsItself {
+			record.failed(err)
 		}
 		return nil, nil, err
 	}
@@ -101,8 +103,8 @@ func (p Opener) hasCurrentVersion(ctx context.Context, ref origin.Reference, o i
 	return current || startsOffline
 }
 
-// copyFromAgent returns the digest of the image that it has copied, and a function that ends the lease. With cachedOnly, the agent
-// downloads nothing.
+// copyFromAgent returns the digest of the image that it has copied. A job's pull keeps its lease until leave is called, so that the agent
+// counts the conversion too. With cachedOnly, the agent downloads nothing.
 func (s *start) copyFromAgent(ctx context.Context, cachedOnly bool) (_ ztoc.Digest, leave func(), _ error) {
 	secret, err := registries.Secret(ctx, s.Config, s.ref, origin.Docker())
 	if err != nil {
@@ -127,6 +129,10 @@ func (s *start) copyFromAgent(ctx context.Context, cachedOnly bool) (_ ztoc.Dige
 	if err != nil {
 		leave()
 		return "", nil, err
+	}
+	if q.Job == "" {
+		leave()
+		return img.Resolved.Digest, nil, nil
 	}
 	return img.Resolved.Digest, leave, nil
 }
