@@ -99,13 +99,16 @@ func printRecords(w io.Writer, r *report.Report, v Verbosity) {
 	}
 }
 
-// elapsed is the makespan or, if no node became ready, the time until the last one stopped waiting.
+// elapsed is the time until the last node was ready or, if none was, until the last one stopped waiting.
 func elapsed(r *report.Report) (seconds float64) {
-	if r.Ready > 0 {
-		return r.Makespan
-	}
+	seconds = r.Makespan
 	for _, h := range r.Hosts {
-		seconds = max(seconds, h.Start+h.Took)
+		switch {
+		case r.Ready == 0:
+			seconds = max(seconds, h.Start+h.Took)
+		case h.Took > 0: // the makespan leaves out a pause between the prolog's wait and the step's
+			seconds = max(seconds, h.Phases[string(r.Asked)])
+		}
 	}
 	return seconds
 }
