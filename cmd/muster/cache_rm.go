@@ -7,6 +7,7 @@ import (
 	"io"
 	"maps"
 	"slices"
+	"strings"
 
 	"github.com/spf13/cobra"
 
@@ -26,7 +27,8 @@ func (a *app) cacheRm() *cobra.Command {
 
 With --cluster, every node's agent removes them, even if they are pinned. Run that as root on a node in
 cluster.schedulers. The exit code is 1 if a node was not reached or still uses an image, and 3 if no node had one.
-Users' own caches are not touched, and a job can fetch the image again unless policy.command refuses it.`,
+Users' own caches are not touched, and a job can fetch the image again unless policy.command refuses it.
+A SIF that was converted from an image is another image, which agents know by its path.`,
 		Args: arguments(cobra.MinimumNArgs(1)),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			nodes, err := expandHosts(hosts)
@@ -92,10 +94,20 @@ func (a *app) removeOnNodes(ctx context.Context, images, nodes []string, everywh
 	case err != nil:
 		return err
 	case left > 0:
-		return fmt.Errorf("%d of %d nodes may still have the image; repeat this later (there, 'muster status' lists its jobs and 'muster unstage' ends one)",
-			left, len(results))
+		return fmt.Errorf("%d of %d nodes may still have the image; later, remove %s (there, 'muster status' lists its jobs and 'muster unstage' ends one)",
+			left, len(results), strings.Join(withDigests(images, results), " "))
 	case len(byOutcome[removed]) == 0:
 		return &coded{exitNoImage, errors.New("no node has such an image")}
 	}
 	return nil
+}
+
+// withDigests adds the digests that the names stood for, because the nodes that knew the names may no longer do so.
+func withDigests(names []string, results []control.Removal) []string {
+	all := slices.Clone(names)
+	for _, r := range results {
+		all = append(append(all, r.Removed...), r.InUse...)
+	}
+	slices.Sort(all)
+	return slices.Compact(all)
 }

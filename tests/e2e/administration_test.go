@@ -1,6 +1,7 @@
 package e2e
 
 import (
+	"encoding/json"
 	"os"
 	"path/filepath"
 	"strings"
@@ -31,7 +32,10 @@ func TestRemoveFromAllAgents(t *testing.T) {
 	n1.must("stage", ref, "--job", "past", "--ready", "complete")
 	n1.must("unstage", "past")
 	n1.must("cache", "pin", ref)
-	n2.must("stage", ref, "--job", "running", "--ready", "complete")
+	var past struct{ Digest string }
+	noError(t, json.Unmarshal([]byte(n1.muster("stage", ref, "--no-mount", "--ready", "complete", "--json").stdout), &past))
+	byDigest := ref[:strings.LastIndex(ref, ":")] + "@" + past.Digest
+	n2.must("stage", byDigest, "--job", "running", "--ready", "complete")
 	n3.stop()
 	hasLayer := func(m *monitored) bool {
 		files, _ := filepath.Glob(m.store + "/blobs/" + strings.TrimPrefix(bigLayer(1).Digest, "sha256:") + "*")
@@ -45,7 +49,7 @@ func TestRemoveFromAllAgents(t *testing.T) {
 		t.Errorf("the layer is on n1: %v; on n2: %v", hasLayer(n1), hasLayer(n2))
 	}
 	n2.must("unstage", "running")
-	n1.must("cache", "rm", "--hosts", "n[1-2]", ref)
+	n1.must("cache", "rm", "--hosts", "n[1-2]", byDigest)
 	if hasLayer(n2) {
 		t.Error("the layer is still on n2")
 	}

@@ -7,7 +7,9 @@ import (
 	"time"
 
 	"github.com/muster-hpc/muster/agent/control"
+	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/internal/swarm/cluster"
+	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/internal/cachedimage"
 	"github.com/muster-hpc/muster/peer"
@@ -22,14 +24,32 @@ func (sw *Swarm) Remove(ctx context.Context, c control.Caller, images []string, 
 	if !sw.MayActForOthers(c) || !sw.Node.Scheduler(sw.o.Name) {
 		return nil, fmt.Errorf("%w: only root and agent.admins may remove images from agents, on a node in cluster.schedulers", control.ErrRefused)
 	}
-	return cluster.FanOut(hosts, removeFanOut, func(h peer.Host) control.Removal {
-		r, err := sw.removeOn(ctx, h, images)
-		r.Host = h.Name
-		if err != nil {
-			r.Error = err.Error()
-		}
+	results := cluster.FanOut(hosts, removeFanOut, func(h peer.Host) control.Removal {
+		return sw.addRemoval(ctx, control.Removal{Host: h.Name}, h, images)
+	})
+	// A node may know the same image by another name, or only by its digest.
+	var digests []string
+	byHost := map[string]control.Removal{}
+	for _, r := range results {
+		digests, byHost[r.Host] = append(digests, slices.Concat(r.Removed, r.InUse)...), r
+	}
+	digests = slices.Compact(slices.Sorted(slices.Values(digests)))
+	return cluster.FanOut(hosts, removeFanOut, func(h peer.Host) control.Removal { return sw.addRemoval(ctx, byHost[h.Name], h, digests) }), nil
+}
+
+// addRemoval removes those of the images that a node's result r does not list yet, and returns the extended result.
+func (sw *Swarm) addRemoval(ctx context.Context, r control.Removal, h peer.Host, images []string) control.Removal {
+	isListed := func(name string) bool { return slices.Contains(r.Removed, name) || slices.Contains(r.InUse, name) }
+	images = slices.DeleteFunc(slices.Clone(images), isListed)
+	if r.Error != "" || len(images) == 0 {
 		return r
-	}), nil
+	}
+	more, err := sw.removeOn(ctx, h, images)
+	if err != nil {
+		r.Error = err.Error()
+	}
+	r.Removed, r.InUse = append(r.Removed, more.Removed...), append(r.InUse, more.InUse...)
+	return r
 }
 
 func (sw *Swarm) removeOn(ctx context.Context, h peer.Host, images []string) (r control.Removal, err error) {
@@ -65,7 +85,7 @@ func (sw *Swarm) handleRemove(_ context.Context, from string, names []string) (r
 		}
 	}
 	for _, name := range names {
-		for _, im := range cachedimage.Find(images, name) {
+		for _, im := range sw.findCached(images, name) {
 			digest := "sha256:" + im.Key
 			gone := !needed[im.Key] && sw.removeUnused(im)
 			if gone {
@@ -78,6 +98,20 @@ func (sw *Swarm) handleRemove(_ context.Context, from string, names []string) (r
 	}
 	sw.Node.AnnounceSoon()
 	return r, nil
+}
+
+// findCached also finds an image by the digest of its image index, which the records of releases up to 0.3.0 lack.
+func (sw *Swarm) findCached(images []store.Image, name string) []store.Image {
+	found := cachedimage.Find(images, name)
+	ref, err := origin.ParseReference(name)
+	if len(found) > 0 || err != nil {
+		return found
+	}
+	img, err := image.Cached(sw.o.Store, ref, "")
+	if err != nil {
+		return nil
+	}
+	return cachedimage.Find(images, string(img.Digest))
 }
 
 // removeUnused reports whether an image is gone. Finished stages without a mount, and idle mounts, give way.
