@@ -1,9 +1,13 @@
 package agent
 
 import (
+	"cmp"
 	"context"
 	"errors"
+	"fmt"
 	"net/http"
+
+	"golang.org/x/sys/unix"
 
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/internal/daemon/monitor"
@@ -41,10 +45,21 @@ func (a *Agent) fault() *control.Error {
 		err = nil
 	}
 	if err == nil && a.o.Mounts != "" {
-		err = lazyfs.CheckFUSE()
+		err = cmp.Or(lazyfs.CheckFUSE(), a.checkRoomForMounts())
 	}
 	if err != nil {
 		return &control.Error{Text: err.Error(), Code: a.o.ExitCode(err)}
+	}
+	return nil
+}
+
+// checkRoomForMounts fails if the mounts' records have a full file system of their own, such as /run, where eviction frees nothing.
+func (a *Agent) checkRoomForMounts() error {
+	var mounts, cache unix.Stat_t
+	var disk unix.Statfs_t
+	err := errors.Join(unix.Stat(a.o.Mounts, &mounts), unix.Stat(a.o.Store.Dir(), &cache), unix.Statfs(a.o.Mounts, &disk))
+	if err == nil && mounts.Dev != cache.Dev && disk.Blocks > 0 && disk.Bfree == 0 {
+		return fmt.Errorf("%s: %w; free some space on its file system", a.o.Mounts, unix.ENOSPC)
 	}
 	return nil
 }

@@ -6,6 +6,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"strings"
 	"testing"
 	"time"
 
@@ -209,4 +210,20 @@ func TestIdleMountsOfAnImagesFirstJobAreReused(t *testing.T) {
 		}
 	}
 	w.unstage(nodes[0], "second")
+}
+
+func TestFullMountDirectoryIsAFault(t *testing.T) {
+	run := t.TempDir()
+	if err := unix.Mount("run", run, "tmpfs", 0, "mode=755,size=64k"); err != nil {
+		t.Skip("needs root:", err)
+	}
+	t.Cleanup(func() { _ = unix.Unmount(run, unix.MNT_DETACH) })
+	n := newWorld(t, 1<<20).start("n0", func(o *agent.Options) { o.Mounts = run })
+	if fault := n.agent.Fault(); fault != nil {
+		t.Fatal(fault)
+	}
+	_ = os.WriteFile(run+"/other", make([]byte, 1<<20), 0o600) // until it is full
+	if fault := n.agent.Fault(); fault == nil || !strings.Contains(fault.Text, run) {
+		t.Errorf("the fault is %v", fault)
+	}
 }
