@@ -72,12 +72,12 @@ func Installed(name string) (path string) {
 }
 
 // lookPath finds a runtime also where the PATH of a user does not lead.
+// It skips the Apptainer wrapper, which would take the container's root for another image.
 func lookPath(name string) (string, error) {
-	if p, err := exec.LookPath(name); err == nil {
-		return filepath.Abs(p)
-	}
-	for _, d := range []string{"/usr/sbin", "/sbin", "/usr/bin", "/usr/local/bin", "/usr/local/sbin"} {
-		if p, err := exec.LookPath(filepath.Join(d, name)); err == nil {
+	usual := []string{"/usr/sbin", "/sbin", "/usr/bin", "/usr/local/bin", "/usr/local/sbin"}
+	for _, dir := range append(filepath.SplitList(os.Getenv("PATH")), usual...) {
+		p, err := exec.LookPath(filepath.Join(dir, name))
+		if err == nil && filepath.IsAbs(dir) && !isSameFile(p, "/proc/self/exe") {
 			return p, nil
 		}
 	}

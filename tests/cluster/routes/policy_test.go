@@ -54,6 +54,9 @@ func policyDecides(c *cell) {
 	if asked := strings.Fields(readFile(dir + "/asked")); len(asked) != 1 {
 		c.errorf("the policy was asked for the users %q", asked)
 	}
+	if c.route.name == "wrapper" {
+		c.mustRun(c.hosts[0], `PATH=$PATH:$APPTAINER_DIR/bin; eval "$(muster activate)"; muster run --runtime apptainer `+src.image+" /bin/sh -c :")
+	}
 	c.must(exec.Command("sh", "-c", `rm "$0"/*.sig`, dir).Run())
 	c.part("cached", func() { expectRefusal(c, src) })
 	if c.route.name == "wrapper" {
