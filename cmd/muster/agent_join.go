@@ -9,13 +9,16 @@ import (
 	"net"
 	"os"
 	"path/filepath"
+	"slices"
 	"time"
 
 	"github.com/spf13/cobra"
 
 	"github.com/muster-hpc/muster/cmd/muster/internal/admin/enroll"
+	"github.com/muster-hpc/muster/cmd/muster/internal/admin/install"
 	"github.com/muster-hpc/muster/cmd/muster/internal/admin/setup"
 	"github.com/muster-hpc/muster/cmd/muster/internal/analyze/reports"
+	"github.com/muster-hpc/muster/jobhooks/hostlist"
 	"github.com/muster-hpc/muster/peer"
 )
 
@@ -138,7 +141,7 @@ func (a *app) agentRevoke() *cobra.Command {
 Agents with cluster.issuer refuse the nodes within three minutes. For others, copy DIR/ca/revoked.json to cluster.keys
 and reload them.`,
 		Args: arguments(cobra.ExactArgs(1)),
-		RunE: func(_ *cobra.Command, args []string) error {
+		RunE: func(cmd *cobra.Command, args []string) error {
 			names, err := expandHosts(hosts)
 			if err != nil {
 				return err
@@ -154,6 +157,12 @@ and reload them.`,
 				outcome = "readmitted; run 'muster agent join' there, with --munge or a new token"
 			}
 			fmt.Fprintf(a.out, "%s: %s\n", hosts, outcome)
+			on, off, _ := install.PowerStates(cmd.Context()) // without Slurm, no name can be verified
+			known := slices.Concat(on, off)
+			unknown := slices.DeleteFunc(names, func(name string) bool { return slices.Contains(known, name) })
+			if len(known) > 0 && len(unknown) > 0 {
+				a.warn(hostlist.Fold(unknown) + ": not among Slurm's nodes; verify the names with 'muster status --cluster'")
+			}
 			return nil
 		},
 	}
