@@ -31,7 +31,7 @@
 // A job (jobcontrol.go) makes the two groups act as one:
 //
 //  1. While the shell has the job in the foreground, the front gives the terminal to the group that needs it. The kernel
-//     signals a group that uses the terminal without having it.
+//     signals a group that uses the terminal without having it. A change of the modes is announced first (modechanges.go).
 //  2. Keyboard signals reach one group, and the front repeats them for the other. A groupWatcher reports those of the command's.
 //  3. When the command has stopped, the front stops. When the front is continued, it continues the command.
 //

@@ -214,6 +214,9 @@ func execMain() error {
 	_ = socket.Close()
 	if m.Exec.JobControl {
 		goAhead, err := result.receive()
+		if err == nil && goAhead.file(0) != nil {
+			err = m.Exec.announceModeChanges(goAhead.file(0))
+		}
 		if err != nil {
 			return err
 		}

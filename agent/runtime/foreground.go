@@ -20,6 +20,12 @@ func (t controllingTerminal) foreground() int {
 	return int(group)
 }
 
+// device returns the number of the terminal that /dev/tty stands for.
+func (t controllingTerminal) device() uint64 {
+	number, _ := unix.IoctlGetUint32(int(t.Fd()), unix.TIOCGDEV)
+	return uint64(number)
+}
+
 // setForeground also works from the background. It does nothing if the group or the terminal is gone.
 func (t controllingTerminal) setForeground(group int) {
 	withBlocked(unix.SIGTTOU, func() { _ = unix.IoctlSetPointerInt(int(t.Fd()), unix.TIOCSPGRP, group) })

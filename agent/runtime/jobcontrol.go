@@ -20,6 +20,7 @@ type job struct {
 
 	stops      chan os.Signal     // the stop signals that the front gets
 	observed   <-chan groupSignal // the signals that the command's group gets; nil unless it shares tty
+	modes      *wire              // for watchModeChanges; nil if the command gets tty from the start, or never
 	timer      *time.Timer        // for the next poll
 	hangup     <-chan time.Time   // passes on a hangup of tty, unless the kernel has done so by then
 	oldActions map[unix.Signal]signalAction
@@ -72,13 +73,22 @@ func (j *job) begin(socket, reports *os.File) error {
 	j.wantsTTY = reports != nil && isSoleTerminalUser()
 	j.lent = reports != nil && j.owner().isRestOfJob() // an init such as tini takes tty without asking
 	j.followForeground()
-	_ = helper.send(message{Nohup: underNohup}) // if the helper has been killed, the stage reports that
+	var forModes *os.File
+	if reports != nil && !j.wantsTTY {
+		j.modes, forModes, _ = pair() // otherwise only SIGTTOU tells of a change
+		defer forModes.Close()
+	}
+	_ = helper.send(message{Nohup: underNohup}, forModes) // if the helper has been killed, the stage reports that
 	return nil
 }
 
 // run handles signals until ended is closed. forward sends one to the command's own process.
 func (j *job) run(signals <-chan os.Signal, forward func(os.Signal), ended <-chan struct{}) {
 	defer j.end()
+	changes := make(chan modeChange)
+	if j.modes != nil {
+		go watchModeChanges(j.modes, j.tty.device(), changes, ended)
+	}
 	for observed := j.observed; ; {
 		select {
 		case sig := <-signals:
@@ -90,6 +100,8 @@ func (j *job) run(signals <-chan os.Signal, forward func(os.Signal), ended <-cha
 				observed = nil
 			}
 			j.observe(sig)
+		case change := <-changes:
+			j.prepareFor(change)
 		case <-j.timer.C:
 			j.timer.Reset(pollInterval)
 			j.poll()
@@ -181,6 +193,17 @@ func (j *job) observe(sig groupSignal) {
 			j.hungUp = true
 		}
 		j.relayToCaller(sig)
+	}
+}
+
+// prepareFor lends the terminal to a command that is about to set its modes, unless the job is in the background or being stopped.
+func (j *job) prepareFor(change modeChange) {
+	defer close(change.proceed)
+	hasLeftGroup := j.tty.foreground() == j.group && change.group != j.group // as timeout(1) does
+	isAvailable := hasLeftGroup || j.mayLend()
+	if isAvailable && j.stop == 0 && change.group == j.commandGroup() {
+		j.wantsTTY = true
+		j.lend()
 	}
 }
 

@@ -39,7 +39,7 @@ type message struct {
 	Failed    *failure
 
 	Exec  *process // to the process that executes the command
-	Nohup bool     // to the same, with the permission to go ahead: ignore SIGHUP
+	Nohup bool     // to the same, with the permission to go ahead: ignore SIGHUP. May carry a socket for announceModeChanges
 
 	Follow bool // to an image server: the lease lasts as long as the sender's process
 

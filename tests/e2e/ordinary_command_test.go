@@ -13,7 +13,7 @@ import (
 // shellImage pushes an image with two shells and some utilities.
 func shellImage(t *testing.T, name string, more ...images.Entry) string {
 	var files []string
-	for program := range strings.FieldsSeq("sh bash cat chown grep id mkdir mktemp rm setsid sleep stty timeout tty") {
+	for program := range strings.FieldsSeq("sh bash cat chown grep id mkdir mktemp perl rm setsid sleep stty timeout tty") {
 		files = append(files, "/bin/"+program)
 	}
 	entries, err := images.Programs(files...)
@@ -66,9 +66,12 @@ var dialogues = map[string][]string{
 	"interrupt children in a pipeline": {
 		`$RUN bash -c 'sh -c "echo up$?; exec sleep 600"; :' | cat` + "\n", "up0", ctrlC, shellPrompt,
 	},
-	"type ahead":               {"$RUN sleep 0.1\necho ahead$?\n", "ahead0"},
-	"prompt":                   {askForName + " </dev/null >out$$; cat out$$\n", "name0", "a\n", "got-a"},
-	"prompt in a pipeline":     {": | " + askForName + " | cat\n", "name0", "a\n", "got-a"},
+	"type ahead":           {"$RUN sleep 0.1\necho ahead$?\n", "ahead0"},
+	"prompt":               {askForName + " </dev/null >out$$; cat out$$\n", "name0", "a\n", "got-a"},
+	"prompt in a pipeline": {": | " + askForName + " | cat\n", "name0", "a\n", "got-a"},
+	"a program handles SIGTTOU in a pipeline": { // the ioctls are TCGETS and TCSETS
+		`$RUN perl -e '$SIG{TTOU} = sub {}; ioctl STDIN, 0x5401, $m; print ioctl(STDIN, 0x5402, $m) ? "set$?" : $!' | cat` + "\n", "set0",
+	},
 	"prompt in a substitution": {"echo $(" + askForName + ")\n", "name0", "a\n", "got-a"},
 	"parallel commands set the modes": {
 		`seq 4 | xargs -P4 -n1 $RUN sh -c 'for i in 1 2 3; do stty sane </dev/tty; sleep 0.2; done'; echo end$?` + "\n", "end0",
