@@ -60,7 +60,12 @@ func (p *process) announceModeChanges(socket *os.File) error {
 		code = append(code, unix.SockFilter{Code: bpfJumpIfEqual, K: request, Jf: 1}, unix.SockFilter{Code: unix.BPF_RET, K: unix.SECCOMP_RET_USER_NOTIF})
 	}
 	// The second flag has no effect. It makes kernels before 5.7 refuse, some of which could not let a call proceed.
-	fd, err := installFilterWith(append(code, allowCall), unix.SECCOMP_FILTER_FLAG_NEW_LISTENER|unix.SECCOMP_FILTER_FLAG_TSYNC_ESRCH)
+	const flags = unix.SECCOMP_FILTER_FLAG_NEW_LISTENER | unix.SECCOMP_FILTER_FLAG_TSYNC_ESRCH
+	code = append(code, allowCall)
+	fd, err := installFilterWith(code, flags|unix.SECCOMP_FILTER_FLAG_WAIT_KILLABLE_RECV)
+	if errors.Is(err, unix.EINVAL) { // before Linux 5.19, a signal can interrupt the whole wait
+		fd, err = installFilterWith(code, flags)
+	}
 	if err != nil {
 		return nil
 	}
@@ -81,8 +86,11 @@ func watchModeChanges(helper *wire, device uint64, changes chan<- modeChange, en
 	for hasCalls(listener) {
 		var call heldCall
 		_, _, errno := unix.Syscall(unix.SYS_IOCTL, listener.Fd(), unix.SECCOMP_IOCTL_NOTIF_RECV, uintptr(unsafe.Pointer(&call)))
-		if errno != 0 { // a signal has interrupted the call
+		if errno == unix.EINTR || errno == unix.ENOENT { // a signal has interrupted this call or the held one
 			continue
+		}
+		if errno != 0 { // the held calls then fail instead of hanging
+			return
 		}
 		if call.isAbout(device) {
 			proceed := make(chan struct{})

@@ -128,7 +128,7 @@ func (c *call) convert(ctx context.Context, s source, file string) error {
 		notes = os.Stderr
 	}
 	v := conversion{Source: s, Output: file, Scratch: scratch.path(), Warns: !c.isSet("silent")}
-	v.Confirmed = !c.Starts() && s.Digest == "" // the user keeps the file, and no lookup has confirmed its tag yet
+	v.Confirmed = !c.Starts() && s.Digest == "" && !strings.Contains(s.URI, "@") // the user keeps the file, and no lookup has confirmed its tag yet
 	return v.run(ctx, notes)
 }
 
