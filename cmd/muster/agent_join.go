@@ -152,7 +152,7 @@ and reload them.`,
 			if err := enroll.Revoke(filepath.Join(args[0], "ca"), names, undo); err != nil {
 				return err
 			}
-			outcome := "revoked; agents with cluster.issuer learn that within three minutes"
+			outcome := "revoked; agents with cluster.issuer learn that within three minutes, if the issuer is running"
 			if undo {
 				outcome = "readmitted; run 'muster agent join' there, with --munge or a new token"
 			}
