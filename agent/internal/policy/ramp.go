@@ -22,9 +22,10 @@ const (
 	retreatFor    = time.Minute
 )
 
-// A Ramp says how many requests a download keeps open while somebody waits for it: half as many again as would carry its
-// throughput, if each were as fast as requests have been at best. So the number grows for as long as throughput does, as with an
-// object store that limits each response. Once the link is full, more requests only slow each other, and the number stays.
+// A Ramp says how many requests a download keeps open while somebody waits for it. It takes the number that would carry the
+// throughput if each were as fast as requests have been at best, and adds half, or at least one. So the number grows for as long as
+// throughput does, as with an object store that limits each response. Once the link is full, more requests only slow each other, and the
+// number stays.
 //
 // The zero Ramp is ready for use, and is safe for concurrent use.
 type Ramp struct {
@@ -72,7 +73,8 @@ func (r *Ramp) adjust(throughput float64) {
 		r.best, r.probed = 0, throughput
 	}
 	r.throughput, r.best = throughput, max(r.best, throughput/float64(r.inFlight))
-	r.requests = int(math.Round(rampGain * throughput / r.best))
+	needed := throughput / r.best
+	r.requests = int(math.Round(max(rampGain*needed, needed+1)))
 	r.stale++
 	if r.requests >= r.inFlight {
 		r.stale = 0
