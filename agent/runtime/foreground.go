@@ -87,18 +87,23 @@ func isSoleTerminalUser() bool {
 	return isAwaitedByScript() && term.IsTerminal(unix.Stdin) && term.IsTerminal(unix.Stdout)
 }
 
-// isAwaitedByScript reports whether the caller's parent, and each further ancestor in its process group, is waiting for a child.
+// isAwaitedByScript reports whether the caller's parent, and each further ancestor in its process group, only waits for the caller.
 func isAwaitedByScript() bool {
-	for pid := os.Getppid(); ; {
-		sleepsIn, _ := os.ReadFile(fmt.Sprintf("/proc/%d/wchan", pid))
-		if string(sleepsIn) != "do_wait" {
-			return false
-		}
-		pid = statOf(pid).parent
+	for child, pid := os.Getpid(), os.Getppid(); onlyWaitsFor(child, pid); {
+		child, pid = pid, statOf(pid).parent
 		if pid == 0 || statOf(pid).group != unix.Getpgrp() {
 			return true
 		}
 	}
+	return false
+}
+
+// onlyWaitsFor reports whether parent is waiting for a child, and has neither another child nor another thread.
+func onlyWaitsFor(child, parent int) bool {
+	sleepsIn, _ := os.ReadFile(fmt.Sprintf("/proc/%d/wchan", parent))
+	threads, _ := os.ReadDir(fmt.Sprintf("/proc/%d/task", parent))
+	isSibling := func(pid int, s processStat) bool { return s.parent == parent && pid != child && !s.zombie }
+	return string(sleepsIn) == "do_wait" && len(threads) == 1 && findProcess(isSibling) == 0
 }
 
 // isShellJob reports whether a shell with job control has started this process as the first of a job.

@@ -223,6 +223,9 @@ until read -ra stat </proc/$$/stat; [ ${stat[7]} = $$ ]; do sleep 0.05; done; ec
 			inScript(`mkfifo begun end; ($RUN $IMAGE sh -c 'echo >&3; read x <&4' 3>begun 4<>end; :) <&0 & read x <begun; read x; echo >end; wait; echo got-$x`) +
 				"\na\n", "got-a",
 		},
+		"the caller waits for another child, and then reads": {
+			inScript(`mkfifo first; $RUN $IMAGE sh -c 'echo >&3; sleep 600' 3>first <&0 & head -1 first; read x; kill $!; echo got-$x`) + "\na\n", "got-a",
+		},
 		"a script decides how its children end": {
 			`$RUN $IMAGE sh -c 'sleep 600 & trap "kill -USR1 $!; wait $!; echo end\$?; exit" TERM; echo up$?; while :; do sleep 0.05; done' &` + "\n",
 			"up0", "kill %1\n", "end138",
