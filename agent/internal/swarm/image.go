@@ -4,10 +4,15 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"slices"
 	"sync/atomic"
 
 	"github.com/muster-hpc/muster/agent/image"
+	"github.com/muster-hpc/muster/agent/internal/index/layerindex"
 	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/lazyfs"
+	"github.com/muster-hpc/muster/planner"
+	"github.com/muster-hpc/muster/ztoc"
 )
 
 // A resolvedImage is a job's manifest and configuration, as the resolver has sent them.
@@ -74,10 +79,38 @@ func (r *resolvedImage) saveProfile(ctx context.Context, img origin.Image) {
 		}
 		profile, err := j.Session.Metadata(ctx, n)
 		if err == nil {
+			r.orderStartup(img, profile)
 			err = image.KeepProfile(j.swarm.o.Store, img, j.ID, profile)
 		}
 		if err != nil && ctx.Err() == nil {
 			j.swarm.Log.Info("not using a startup profile", "job", j.ID, "cause", err)
 		}
 	}
+}
+
+// orderStartup tells a seed's download which ranges of the layers a profile needs first.
+func (r *resolvedImage) orderStartup(img origin.Image, encoded []byte) {
+	j, plan := r.job, r.job.Session.Plan
+	if !slices.Contains(plan.Seeds(), plan.Me) || j.Session.Present() >= plan.Size {
+		return
+	}
+	loader := layerindex.In(j.swarm.o.Store).Loader()
+	defer loader.Close()
+	indexes := map[int]*ztoc.Ztoc{}
+	for i, l := range img.Layers {
+		index, _ := loader.Peek(l.Digest, layerindex.Trusted, layerindex.Job(j.ID)) // without it, the layer comes last
+		indexes[i] = index.Ztoc
+	}
+	profile, _ := lazyfs.DecodeProfile(encoded) // KeepProfile reports a damaged one
+	var order []planner.Run
+	for _, used := range profile.Beginning().Ranges {
+		z := indexes[used.Layer]
+		if z == nil {
+			continue
+		}
+		if lo, hi := z.SpansOf(ztoc.Range{Start: used.Start, End: used.End}); lo < hi {
+			order = append(order, planner.Run{Blob: plan.Number(z.Blob), Range: ztoc.Range{Start: z.Span(lo).Blob.Start, End: z.Span(hi - 1).Blob.End}})
+		}
+	}
+	j.Session.OrderStartup(order)
 }

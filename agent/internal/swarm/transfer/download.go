@@ -67,6 +67,7 @@ type download struct {
 	*members
 	blobs    []*blob.Handle
 	selected *selection
+	order    *startupOrder
 	chain    *fetch.Chain
 	router   *router
 	sources  *pieceSources
@@ -96,7 +97,7 @@ func (s *Session) download(ctx context.Context, selected *selection) error {
 	p := s.Plan
 	d := &download{
 		members: s.members, blobs: s.Blobs, selected: selected, chain: s.chain, router: s.router, sources: s.pieces,
-		budget: s.svc.Budget, yields: s.job.Yields, requests: s.svc.Requests,
+		budget: s.svc.Budget, yields: s.job.Yields, requests: s.svc.Requests, order: &s.order,
 		parents: map[int]*parent{}, checked: time.Now(), received: s.Progress.Received(),
 	}
 	d.group, d.ctx = panics.WithContext(ctx)

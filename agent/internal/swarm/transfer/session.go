@@ -55,6 +55,7 @@ type Session struct {
 	chain  *fetch.Chain // merges, prioritizes and retries requests; reads through router
 	pullID string
 
+	order    startupOrder
 	selector *selector
 	pieces   *pieceSources
 	seeding  *seeding
