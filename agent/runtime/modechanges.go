@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"os"
+	"strings"
 	"unsafe"
 
 	"golang.org/x/sys/unix"
@@ -92,7 +93,7 @@ func watchModeChanges(helper *wire, device uint64, changes chan<- modeChange, en
 		if errno != 0 { // the held calls then fail instead of hanging
 			return
 		}
-		if call.isAbout(device) {
+		if call.isAbout(device) && !call.worksInBackground() {
 			proceed := make(chan struct{})
 			select {
 			case changes <- modeChange{statOf(int(call.thread)).group, proceed}:
@@ -125,4 +126,15 @@ func (c heldCall) isAbout(device uint64) bool {
 	err := unix.Stat(fmt.Sprintf("/proc/%d/fd/%d", c.thread, int32(c.args[0])), &file)
 	isTerminal := file.Rdev == device || file.Rdev == unix.Mkdev(5, 0)
 	return err == nil && file.Mode&unix.S_IFMT == unix.S_IFCHR && isTerminal
+}
+
+// worksInBackground reports whether the caller blocks or ignores SIGTTOU, as Node.js does when it exits. Its call then needs no terminal.
+// A caller that does the same with SIGTTIN gets the terminal regardless, because a read would fail without a signal.
+func (c heldCall) worksInBackground() bool {
+	status, _ := os.ReadFile(fmt.Sprintf("/proc/%d/status", c.thread))
+	_, masks, _ := strings.Cut(string(status), "\nSigBlk:")
+	var blocked, ignored uint64
+	_, _ = fmt.Sscanf(masks, "%x\nSigIgn: %x", &blocked, &ignored)
+	suppresses := func(sig unix.Signal) bool { return (blocked|ignored)&(1<<(sig-1)) != 0 }
+	return suppresses(unix.SIGTTOU) && !suppresses(unix.SIGTTIN)
 }

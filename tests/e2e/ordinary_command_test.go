@@ -72,6 +72,9 @@ var dialogues = map[string][]string{
 	"a program handles SIGTTOU in a pipeline": { // the ioctls are TCGETS and TCSETS
 		`$RUN perl -e '$SIG{TTOU} = sub {}; ioctl STDIN, 0x5401, $m; print ioctl(STDIN, 0x5402, $m) ? "set$?" : $!' | cat` + "\n", "set0",
 	},
+	"a program ignores SIGTTOU beside a pager": {
+		inScript(`$RUN sh -c 'trap "" TTOU; stty echo; while echo; do :; done' | { read x; read y </dev/tty; echo got-$y; }`) + "\na\n", "got-a",
+	},
 	"prompt in a substitution": {"echo $(" + askForName + ")\n", "name0", "a\n", "got-a"},
 	"parallel commands set the modes": {
 		`seq 4 | xargs -P4 -n1 $RUN sh -c 'for i in 1 2 3; do stty sane </dev/tty; sleep 0.2; done'; echo end$?` + "\n", "end0",
