@@ -310,7 +310,8 @@ func (j *job) followForeground() {
 func (j *job) mayLend() bool {
 	owner := j.owner()
 	isLeftOver := j.lent && owner == noOwner
-	return isLeftOver || owner.isRestOfJob()
+	isEmpty := j.tty.foreground() == j.command && j.commandGroup() != j.command // ksh93 names a group that it has not made
+	return isLeftOver || isEmpty || owner.isRestOfJob()
 }
 
 func (j *job) lend() {

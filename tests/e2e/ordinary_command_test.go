@@ -229,6 +229,9 @@ until read -ra stat </proc/$$/stat; [ ${stat[7]} = $$ ]; do sleep 0.05; done; ec
 		"the caller waits for another child, and then reads": {
 			inScript(`mkfifo first; $RUN $IMAGE sh -c 'echo >&3; sleep 600' 3>first <&0 & head -1 first; read x; kill $!; echo got-$x`) + "\na\n", "got-a",
 		},
+		"the command gives the terminal to an empty group": { // TIOCSPGRP, as ksh93 does
+			`$RUN $IMAGE perl -e 'ioctl STDIN, 0x5410, $g = pack "i", $$; print "got-", scalar <STDIN>'` + "\na\n", "got-a",
+		},
 		"a script decides how its children end": {
 			`$RUN $IMAGE sh -c 'sleep 600 & trap "kill -USR1 $!; wait $!; echo end\$?; exit" TERM; echo up$?; while :; do sleep 0.05; done' &` + "\n",
 			"up0", "kill %1\n", "end138",
