@@ -122,3 +122,15 @@ func TestLongerProfileExtendsAnAttachedOne(t *testing.T) {
 		t.Errorf("the profile is %v", got)
 	}
 }
+
+func TestProfileOfARepeatedLayer(t *testing.T) {
+	s := newStore(t)
+	layer := newWorld(t, "gzip").open(s).Resolved.Layers[0]
+	found := Surveyed{
+		Image: origin.Image{Layers: []origin.Descriptor{layer, layer}}, Tables: [][]byte{KeptTable(s, layer, ""), nil},
+		Profile: lazyfs.Profile{Ranges: []lazyfs.ProfileRange{{Layer: 1, End: 512}}}.Encode(),
+	}
+	if got := found.StartRanges()[layer.Digest]; len(got) != 1 {
+		t.Errorf("the startup working set is %v", got)
+	}
+}

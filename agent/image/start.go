@@ -92,7 +92,13 @@ func (s *Surveyed) StartRanges() map[ztoc.Digest][]ztoc.Range {
 	tables := make([]*ztoc.Ztoc, len(s.Tables))
 	out := map[ztoc.Digest][]ztoc.Range{}
 	for _, r := range p.Beginning().Ranges {
-		if r.Layer < 0 || r.Layer >= len(tables) || s.Tables[r.Layer] == nil {
+		if r.Layer < 0 || r.Layer >= len(tables) {
+			continue
+		}
+		if first := duplicateOf(s.Image.Layers, r.Layer); first >= 0 {
+			r.Layer = first
+		}
+		if s.Tables[r.Layer] == nil {
 			continue
 		}
 		if tables[r.Layer] == nil {
