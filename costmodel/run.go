@@ -132,8 +132,11 @@ func mounting(strategy string) bool {
 	return strings.Contains(strategy, "stream") || strings.Contains(strategy, "lazy") || strings.Contains(strategy, "muster")
 }
 
-// isStudysFirstPull reports whether 'muster study' has staged a new image, which has no index. Only its run IDs contain the strategy.
-func (r *run) isStudysFirstPull() bool { return strings.Contains(r.ID, "/muster-mounted/") }
+// isUnindexed reports whether muster's mount has waited for the whole download. Reports mark such runs. The images that 'muster study'
+// stages never have an index, and only its run IDs contain the strategy.
+func (r *run) isUnindexed() bool {
+	return strings.HasSuffix(r.ID, "+no-index") || strings.Contains(r.ID, "/muster-mounted/")
+}
 
 // Lazy says which images a strategy that can mount images did mount: others it pulled after all.
 type lazy struct {
@@ -150,7 +153,7 @@ func lazyOf(runs []run) map[string]lazy {
 	all := map[string]lazy{}
 	group := map[string][]*run{}
 	for i := range runs {
-		if r := &runs[i]; mounting(r.Strategy) && !r.isStudysFirstPull() {
+		if r := &runs[i]; mounting(r.Strategy) && !r.isUnindexed() {
 			group[r.Strategy+"|"+r.Content] = append(group[r.Strategy+"|"+r.Content], r)
 		}
 	}
@@ -179,11 +182,11 @@ func lazyOf(runs []run) map[string]lazy {
 
 // mounts tells what becomes of an image: what it was before, else what became of the image with the nearest number of layers.
 func (l lazy) mounts(r *run) bool {
+	if r.isUnindexed() {
+		return false
+	}
 	if m, ok := l.Mounted[r.Image]; ok {
 		return m
-	}
-	if r.isStudysFirstPull() {
-		return false
 	}
 	if r.Layers == 0 {
 		return l.Most

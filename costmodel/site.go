@@ -110,7 +110,7 @@ func (s *Scenario) fitRegistry() []string {
 	}
 	// muster does not unpack, so its complete pulls can prove a higher rate than plain ones.
 	isComplete := func(r *run) bool {
-		fetchedAll := r.Strategy == completeStart || r.isStudysFirstPull()
+		fetchedAll := r.Strategy == completeStart || r.isUnindexed()
 		return fetchedAll && m.staged(r)
 	}
 	if proven := m.deliveries(isComplete, s.Registry)[1]; proven > rate.Mid {

@@ -160,3 +160,23 @@ func TestStudysMountsAreFirstPulls(t *testing.T) {
 		t.Errorf("the first pull takes %g s, and a start from peers %g s: %q", first, known, e.Notes)
 	}
 }
+
+// The site's jobs have started an image of 3 GB in 300 s.
+func TestFirstPullFollowsTheSitesReports(t *testing.T) {
+	for _, mark := range []string{"+no-index", ""} {
+		var events []Event
+		for i := range 3 {
+			events = append(events, Event{
+				Run: itoa(i) + mark, Strategy: "muster-mounted", Image: "app", Content: ContentApp, TotalBytes: 3e9, NewBytes: 3e9, ClusterNodes: 1, Node: "n", Pull: 300,
+			})
+		}
+		m, err := Fit(events, "site")
+		if err != nil {
+			t.Fatal(err)
+		}
+		e := estimateAtSite(t, m, 1)
+		if got := e.Outcome(StrategyFirst).Median.Mid; got < 270 || got > 330 {
+			t.Errorf("%q: the first pull takes %g s", mark, got)
+		}
+	}
+}

@@ -144,6 +144,8 @@ func (s *Scenario) withMuster(strategy string, p piece, v, known values) start {
 	if p.staged > 0 {
 		limits := stage{p, known, s.Plan}
 		first.seconds = max(p.staged*v[ParamPullFactor], limits.network(p.newBytes, true), limits.local(p.newBytes, s.Parameters[ParamInflate].Origin != Assumed))
+	} else {
+		first.seconds = max(first.seconds, v[paramSiteMount]) // it is no faster than the site's lazy starts
 	}
 	if strategy == StrategyFirst {
 		return first

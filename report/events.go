@@ -21,6 +21,10 @@ func Events(r *Report, s Site) (events []costmodel.Event) {
 	if r.isPull {
 		strategy = "muster-" + control.PartPull
 	}
+	run := fmt.Sprintf("%s@%s", r.Stage, r.Began.UTC().Format("20060102T150405.000"))
+	if r.isUnindexed {
+		run += "+no-index"
+	}
 	for _, h := range r.done() {
 		if h.Took == 0 && h.ReadWait == 0 { // nobody has waited here, which a fit would take for a warm start
 			continue
@@ -32,7 +36,7 @@ func Events(r *Report, s Site) (events []costmodel.Event) {
 			concurrent = 1 + max(1, int(math.Round(h.Overlap/share)))
 		}
 		events = append(events, costmodel.Event{
-			Run: fmt.Sprintf("%s@%s", r.Stage, r.Began.UTC().Format("20060102T150405.000")), Experiment: s.Experiment, Strategy: strategy, Image: r.Image,
+			Run: run, Experiment: s.Experiment, Strategy: strategy, Image: r.Image,
 			Content: costmodel.ContentApp, TotalBytes: float64(r.Size), NewBytes: float64(fresh), Layers: float64(r.Layers), ClusterNodes: r.Nodes,
 			InstanceType: s.Instance, Node: h.Host, Start: h.Start, Pull: share, Suspect: fresh == 0, Concurrent: concurrent,
 		})

@@ -68,7 +68,8 @@ type Report struct {
 	Instance string   `json:"instance,omitempty"` // the hosts' instance type, if the scheduler knows it and all have the same
 	Notes    []string `json:"notes,omitempty"`    // what is missing or assumed
 
-	isPull bool // see control.PartPull
+	isPull      bool // see control.PartPull
+	isUnindexed bool // the mount has waited for the download
 }
 
 // Reuse says what hosts took from layers of the image's earlier versions.
@@ -197,6 +198,7 @@ func (r *Report) add(v *visit, e *Earlier) {
 		}
 	}
 	r.isPull = r.isPull || v.phases[control.PartPull] > 0
+	r.isUnindexed = r.isUnindexed || measured(c).Unindexed != ""
 	r.addReuse(&h, c.State, began)
 	if note := c.State.Fallback; note != "" && !slices.Contains(r.Notes, note) {
 		r.Notes = append(r.Notes, note)

@@ -41,8 +41,9 @@ func (j *Job) addWaits(r *control.Record) {
 		w.Spans, w.Resolving = append([]control.Phase{lookup}, w.Spans...), w.Resolving-lookup.Start
 	}
 	s, q := &r.State, j.Request()
+	r.StartWait.IdleNodes = q.IdleNodes
 	if w := r.StartWait; q.ForCopy && s.Phase != control.PhaseFailed {
-		w.IdleNodes, w.Fetching = q.IdleNodes, j.Progress.RegistryBusy.Elapsed()
+		w.Fetching = j.Progress.RegistryBusy.Elapsed()
 		for i := range w.Spans {
 			w.Spans[i].Name = control.PartPull
 		}
