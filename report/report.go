@@ -198,7 +198,7 @@ func (r *Report) add(v *visit, e *Earlier) {
 		}
 	}
 	r.isPull = r.isPull || v.phases[control.PartPull] > 0
-	r.isUnindexed = r.isUnindexed || measured(c).Unindexed != ""
+	r.isUnindexed = r.isUnindexed || v.awaitedWholeImage()
 	r.addReuse(&h, c.State, began)
 	if note := c.State.Fallback; note != "" && !slices.Contains(r.Notes, note) {
 		r.Notes = append(r.Notes, note)

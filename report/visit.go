@@ -111,6 +111,12 @@ func (v *visit) addWait(phase string, s span) {
 
 func (v *visit) isReady() bool { return v.State.Phase == control.PhaseDone }
 
+// awaitedWholeImage reports whether the layers without an index were about all of the download.
+func (v *visit) awaitedWholeImage() bool {
+	complete, isComplete := v.State.At(control.PointReady + string(control.Complete))
+	return measured(v.Record).Unindexed != "" && isComplete && complete <= v.State.Took*5/4
+}
+
 func (v *visit) reads() float64 { return max(v.Waits.Reads, 0).Seconds() }
 
 // took is the node's time until it was ready or had failed.

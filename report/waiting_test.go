@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/costmodel"
@@ -134,5 +135,18 @@ func TestPullOfABatchScript(t *testing.T) {
 	near(t, "waiting", r.Waiting, 40)
 	if events := report.Events(r, report.Site{}); len(events) != 1 || len(costmodel.Usable(events)) != 0 {
 		t.Errorf("a fit would take it for a start: %+v", events)
+	}
+}
+
+// The mount has waited 10 s for a layer without an index. The other layers may take much longer.
+func TestOnlyAWholeDownloadIsMarked(t *testing.T) {
+	for complete, want := range map[time.Duration]bool{11 * second: true, 100 * second: false} {
+		r := onOneNode(t, 1, func(_ int, c *control.Record) {
+			c.StartWait.Unindexed, c.State.Took = c.Image, 10*second
+			c.State.Phases = []control.Phase{{Name: control.PointReady + string(control.Complete), Start: complete, End: complete}}
+		})[0]
+		if run := report.Events(r, report.Site{})[0].Run; strings.HasSuffix(run, "+no-index") != want {
+			t.Errorf("complete after %v: %s", complete, run)
+		}
 	}
 }
