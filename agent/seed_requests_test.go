@@ -50,3 +50,22 @@ func TestSeedsFollowTheOrderOfTheProfile(t *testing.T) {
 		})
 	}
 }
+
+// A program reads its layer from the start, so one of four seeds has the profile's first 20 MB. They take 1.7 s on the registry's link.
+func TestSeedsLeaveTheLinkToTheBeginningOfTheProfile(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		w := newWorld(t, 96<<20)
+		var p lazyfs.Profile
+		for start := int64(0); start < 96<<20; start += 4 << 20 {
+			p.Ranges = append(p.Ranges, lazyfs.ProfileRange{Start: start, End: start + 2<<20})
+		}
+		w.indexWithProfile(256<<10, p)
+		w.proxy.SetRate(6e6)
+		w.proxy.ResetLog()
+		w.prologs(w.swarm(4, nil), control.StageRequest{Job: "job", Ready: control.Mounted, NoMount: true, UID: -1})
+		time.Sleep(20 * time.Second)
+		for _, r := range w.proxy.Log(registry.Match{Ref: string(w.layers[0].Digest)}) {
+			t.Logf("%+v", r)
+		}
+	})
+}

@@ -5,6 +5,7 @@ import (
 	"math/bits"
 	"time"
 
+	"github.com/muster-hpc/muster/planner"
 	"github.com/muster-hpc/muster/ztoc"
 )
 
@@ -49,6 +50,13 @@ func Lead(run ztoc.Range, seeds, window int) ztoc.Range {
 		return ztoc.Range{}
 	}
 	return ztoc.Range{Start: run.Start, End: max(run.Start, run.End-runOverlap)}
+}
+
+// IsAhead reports whether a seed should wait before it requests a position in the startup working set. Shares are dealt by offset, so
+// one seed may have all of the beginning. The others stay within a second's data of what has arrived, during the first seconds only.
+func IsAhead(position, received int64, elapsed time.Duration) bool {
+	perSecond := float64(received) / max(elapsed, time.Millisecond).Seconds()
+	return elapsed < orderedStart && position > received+max(planner.DefaultRun, int64(perSecond))
 }
 
 // StartupWait is how long a seed leaves the links to the others after its own share of the startup working set. Their

@@ -102,6 +102,7 @@ const (
 
 	StartupSlack   = 2 * time.Second // how much longer than expected a piece that is on its way is waited for
 	maxStartupWait = 20 * time.Second
+	orderedStart   = 5 * time.Second // see IsAhead
 
 	ReadAheadTimeout = planner.BackgroundStallTimeout // read-ahead waits this long for the download to deliver it
 )

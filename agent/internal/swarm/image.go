@@ -103,13 +103,17 @@ func (r *resolvedImage) orderStartup(img origin.Image, encoded []byte) {
 	}
 	profile, _ := lazyfs.DecodeProfile(encoded) // KeepProfile reports a damaged one
 	var order []planner.Run
+	listed := map[planner.Run]bool{}
 	for _, used := range profile.Beginning().Ranges {
 		z := indexes[used.Layer]
 		if z == nil {
 			continue
 		}
-		if lo, hi := z.SpansOf(ztoc.Range{Start: used.Start, End: used.End}); lo < hi {
-			order = append(order, planner.Run{Blob: plan.Number(z.Blob), Range: ztoc.Range{Start: z.Span(lo).Blob.Start, End: z.Span(hi - 1).Blob.End}})
+		lo, hi := z.SpansOf(ztoc.Range{Start: used.Start, End: used.End})
+		for i := lo; i < hi; i++ {
+			if span := (planner.Run{Blob: plan.Number(z.Blob), Range: z.Span(i).Blob}); !listed[span] {
+				order, listed[span] = append(order, span), true
+			}
 		}
 	}
 	j.Session.OrderStartup(order)
