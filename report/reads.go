@@ -15,7 +15,8 @@ type Reads struct {
 	Host        string  `json:"host"`
 	NodeSeconds float64 `json:"nodeSeconds"`
 	// Source names what the programs mostly waited for: "registry", "web server", "file system", "other nodes", "agent's cache",
-	// "seeds outside the job" or "network link of node NAME". It is "image's data" if that was not measured.
+	// "seeds outside the job" or "network link of node NAME". It is "image's data" if that was not measured. The first
+	// three end in " (through an earlier download)" if another job or step made the requests.
 	Source string `json:"source"`
 }
 
@@ -28,6 +29,8 @@ const (
 	sourceSeeds      = "seeds outside the job"
 	sourceLink       = "network link of node "
 	sourceUnknown    = "image's data"
+
+	throughEarlier = " (through an earlier download)"
 )
 
 // sumReads sets r.Reads, without its source, if any read has waited.
@@ -48,6 +51,8 @@ func (e explainer) readSource() string {
 	switch {
 	case e.waitedForOrigin(r.Reads.Seconds, func(v *visit) float64 { return v.Waits.Origin.Seconds() }):
 		return originOf(r.Image)
+	case e.waitedForOrigin(r.Reads.Seconds, func(v *visit) float64 { return (v.Waits.Origin + v.Waits.Following).Seconds() }):
+		return originOf(r.Image) + throughEarlier
 	case behindLink != "":
 		return sourceLink + behindLink
 	case r.SeedBytes > 0: // their own waits are unknown
@@ -92,7 +97,7 @@ func readDelay(r *Report, by route) []Delay {
 		d.Kind = CauseParent
 		d.Remedy = "ask the administrator to check the network links and the load of the job's nodes"
 	default:
-		d.Remedy = slowSourceRemedy(r.Reads.Source)
+		d.Remedy = slowSourceRemedy(originOf(r.Image))
 	}
 	d.Remedy += ", or " + by.prestage(r.Image)
 	if option := by.readyOption(control.Complete); option != "" && r.Asked != control.Complete {

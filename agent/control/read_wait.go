@@ -12,6 +12,8 @@ type Waits struct {
 	// Origin is how long the node waited for the image's origin, including the time during which the origin was unavailable. Waits of the
 	// background download count too.
 	Origin time.Duration `json:"origin"`
+	// Following is how long the node waited for data that an earlier job or step was still downloading.
+	Following time.Duration `json:"following,omitempty"`
 	// Work is like Record.Work, but continues after the node became ready. It has only the figures of the network.
 	Work Work `json:"work,omitzero"`
 	// Until is when the last read stopped waiting, after Record.Began. Only jobs without agents record it.

@@ -26,6 +26,8 @@ type Tracker struct {
 
 	// RegistryBusy measures the time during which a request is waiting for the registry or the registry is down.
 	RegistryBusy stopwatch.Stopwatch
+	// Following measures the time during which a request is waiting for the download of an earlier job or step.
+	Following stopwatch.Stopwatch
 	// Resolving measures the time that this node, as the job's resolver, spends on the image's origin.
 	Resolving stopwatch.Stopwatch
 
@@ -168,7 +170,9 @@ func (t *Tracker) Waits() control.Waits {
 	if t.waits.reads == 0 {
 		return control.Waits{}
 	}
-	return control.Waits{Reads: t.waits.reads, Origin: t.RegistryBusy.Elapsed() - t.busyUntilReady, Work: t.networkWork()}
+	return control.Waits{
+		Reads: t.waits.reads, Origin: t.RegistryBusy.Elapsed() - t.busyUntilReady, Following: t.Following.Elapsed(), Work: t.networkWork(),
+	}
 }
 
 func (t *Tracker) networkWork() control.Work {

@@ -2,13 +2,16 @@ package transfer
 
 import (
 	"context"
+	"io"
 	"slices"
 
 	"github.com/muster-hpc/muster/agent/internal/swarm/authz"
 	"github.com/muster-hpc/muster/agent/internal/swarm/blob"
 	"github.com/muster-hpc/muster/agent/internal/swarm/cluster"
+	"github.com/muster-hpc/muster/agent/internal/swarm/ranges"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/internal/await"
+	"github.com/muster-hpc/muster/internal/stopwatch"
 	"github.com/muster-hpc/muster/peer"
 	"github.com/muster-hpc/muster/ztoc"
 )
@@ -75,4 +78,28 @@ func (v *Service) handleAncestry(_ context.Context, from, plan string) (map[int]
 		return nil, peer.ErrNotHere
 	}
 	return s.follower.ancestry(), nil
+}
+
+// timed runs a stopwatch while a reader waits for a source.
+func timed(source ranges.Source, watch *stopwatch.Stopwatch) ranges.Source {
+	return ranges.Source{Peer: source.Peer, Open: func(ctx context.Context, d ztoc.Digest, r ztoc.Range) (io.ReadCloser, error) {
+		watch.Start()
+		defer watch.Stop()
+		body, err := source.Open(ctx, d, r)
+		if err != nil {
+			return nil, err
+		}
+		return timedBody{body, watch}, nil
+	}}
+}
+
+type timedBody struct {
+	io.ReadCloser
+	watch *stopwatch.Stopwatch
+}
+
+func (b timedBody) Read(p []byte) (int, error) {
+	b.watch.Start()
+	defer b.watch.Stop()
+	return b.ReadCloser.Read(p)
 }

@@ -173,7 +173,7 @@ func (t *router) source(c policy.Choice, o outside) ranges.Source {
 	case policy.CachedHolder:
 		return t.guest.cached(o.holders.Best()[c.Index])
 	case policy.Pull:
-		return t.pull(o.pulls[c.Index], o.need)
+		return timed(t.pull(o.pulls[c.Index], o.need), &t.Progress.Following)
 	}
 	return t.registry.source(o.flight)
 }
