@@ -18,7 +18,7 @@ const (
 
 // A Delay is a phase that made a whole start slow.
 type Delay struct {
-	Phase   string  `json:"phase"`   // start, requeue, request, rendezvous, retry, resolve, index, checks, mount, download, pull, pod or read
+	Phase   string  `json:"phase"`   // start, requeue, request, rendezvous, retry, resolve, index, checks, mount, download, pull, other task, pod or read
 	Seconds float64 `json:"seconds"` // duration on the node that waited longest
 	Cause   string  `json:"cause"`
 	Remedy  string  `json:"remedy"`
@@ -131,6 +131,8 @@ func (e explainer) causeOf(phase string, seconds float64) Delay {
 			Kind: causeNoPeers, Cause: fmt.Sprintf("node %s waited in vain for the job's other nodes", e.longest.State.Host),
 			Remedy: "see the note on why the nodes did not meet, or set MUSTER_RUN_SHARE=false so that they do not try",
 		}
+	case control.PartOtherTask:
+		return Delay{Kind: causePull, Cause: "another task was still downloading or converting the image", Remedy: "pull it before you submit the job"}
 	case control.PartPull:
 		return e.pulling(seconds)
 	case phaseRetry:

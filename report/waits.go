@@ -11,7 +11,7 @@ import (
 const (
 	phaseRequest  = "request"         // before the request reached the agent
 	phaseRetry    = control.PartRetry // attempts that failed, and the pauses after them
-	phaseResolve  = "resolve"
+	phaseResolve  = control.PartResolve
 	phaseIndex    = "index"
 	phaseChecks   = "checks" // between the index and the mount
 	phaseMount    = control.PartMount

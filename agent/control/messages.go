@@ -71,7 +71,7 @@ type StageRequest struct {
 	LastUsedSince time.Time   `json:"lastUsedSince,omitzero"`
 	// ForCopy says that the caller of Lease does not run the image. The lease then does not change which version starts during an outage.
 	ForCopy bool `json:"forCopy,omitempty"`
-	// IdleNodes, with ForCopy, is the number of other nodes that wait for the caller, because it is part of their batch script.
+	// IdleNodes is the number of other nodes that wait for the caller, because it is part of their batch script.
 	IdleNodes int `json:"idleNodes,omitempty"`
 	// Condition says when the agent must decline a lease. Requests other than Lease ignore it.
 	Condition LeaseCondition `json:"condition,omitzero"`

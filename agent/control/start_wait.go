@@ -43,3 +43,9 @@ const PartMount = "mount"
 
 // PartPull is the time in which a command of the job downloaded the image and converted it to a file.
 const PartPull = "pull"
+
+// PartOtherTask is the time in which a command waited for another task to download or convert the image.
+const PartOtherTask = "other task"
+
+// PartResolve is the time in which a command looked up the image's tag by itself.
+const PartResolve = "resolve"

@@ -36,7 +36,7 @@ func (j *Job) addWaits(r *control.Record) {
 	}
 	// Before a lease, the caller has waited only for its own lookup of the tag.
 	if w := r.StartWait; j.Request().Leased && len(w.Spans) > 0 && w.Spans[0].Start < 0 {
-		lookup := control.Phase{Name: "resolve", Start: w.Spans[0].Start}
+		lookup := control.Phase{Name: control.PartResolve, Start: w.Spans[0].Start}
 		w.Spans[0].Start = 0
 		w.Spans, w.Resolving = append([]control.Phase{lookup}, w.Spans...), w.Resolving-lookup.Start
 	}
@@ -44,8 +44,10 @@ func (j *Job) addWaits(r *control.Record) {
 	r.StartWait.IdleNodes = q.IdleNodes
 	if w := r.StartWait; q.ForCopy && s.Phase != control.PhaseFailed {
 		w.Fetching = j.Progress.RegistryBusy.Elapsed()
-		for i := range w.Spans {
-			w.Spans[i].Name = control.PartPull
+		for i, span := range w.Spans {
+			if span.Name != control.PartResolve {
+				w.Spans[i].Name = control.PartPull
+			}
 		}
 	}
 	isUnfinished := s.Phase != control.PhaseDone

@@ -26,9 +26,17 @@ type Launch struct {
 	Self  string
 	// Instance tells the launch from others on this node.
 	Instance string
-	// Lookup is how long the task has waited for the registry before it asked for the image. Reports count it as part of the start.
-	Lookup time.Duration
+	Waited
 }
+
+// Waited is the time that a task has lost before it asked for the image. Reports count it as part of the start.
+type Waited struct {
+	Lookup    time.Duration // for the registry
+	OtherTask time.Duration // for another task's download into Apptainer's cache
+}
+
+// Total returns the sum of the waits.
+func (w Waited) Total() time.Duration { return w.Lookup + w.OtherTask }
 
 // IsFirstNode reports whether this is the launch's first or only node. That node does the work that is needed once per launch.
 func (l Launch) IsFirstNode() bool { return len(l.Nodes) == 0 || l.Nodes[0] == l.Self }

@@ -36,6 +36,9 @@ func (p Opener) lease(ctx context.Context, q control.StageRequest, o image.Optio
 		// image, which may be outdated.
 		q.Revision = rand.Text()
 	}
+	if q.Job != "" {
+		q.IdleNodes = launch.Environment(os.Environ()).IdleNodes()
+	}
 	fallback := func(img origin.Image) (fetch.Origin, error) { return p.repository(img.Ref) }
 	img, lease, err := agent.OpenLeased(ctx, agent.LeaseOptions{Socket: p.Config.Agent.Socket, Direct: fallback}, q, o)
 	if err != nil {
@@ -49,6 +52,7 @@ func (p Opener) lease(ctx context.Context, q control.StageRequest, o image.Optio
 // done ends the time that reports count for a pull.
 func (p Opener) openWhole(ctx context.Context, name string, ref origin.Reference, o image.Options) (_ *image.Image, done func(), _ error) {
 	s := start{Opener: p, launch: launch.Current(), name: name, ref: ref, options: o}
+	s.launch.Waited = p.Waited
 	var agentErr error
 	var needsLayers bool
 	var leave func()
@@ -116,7 +120,7 @@ func (s *start) copyFromAgent(ctx context.Context, cachedOnly bool) (_ ztoc.Dige
 		Condition: control.LeaseCondition{CachedOnly: cachedOnly},
 	}
 	if s.Pulls {
-		q.Job, q.IdleNodes = s.launch.Job, launch.Environment(os.Environ()).IdleNodes()
+		q.Job, q.Waited = s.launch.Job, s.launch.Lookup
 	}
 	room := o.Store.Room()
 	options := image.Options{Store: o.Store, Platform: o.Platform, Patience: o.Patience, Progress: o.Progress, Log: debugOnly(o.Log)}

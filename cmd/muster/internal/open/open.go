@@ -50,6 +50,8 @@ type Opener struct {
 	Confirmed bool
 	// Pulls says that the job, if there is one, waits until the image is closed, because it is being written to a file.
 	Pulls bool
+	// Waited is what such a job has already lost.
+	Waited launch.Waited
 	// Notify receives the sentences about fallbacks. If it is nil, they are logged as warnings.
 	Notify func(sentence string)
 

@@ -56,6 +56,19 @@ func (p Opener) record(s *soloRecord, l launch.Launch, img *image.Image, direct 
 	}
 }
 
+// RecordWaited records the waits of a task that goes on without opening the image. Parallel launches are left out, because each of
+// their ranks would write to the home directory.
+func RecordWaited(name string, waited launch.Waited) {
+	ref, err := parse(name)
+	if err != nil || waited.Total() < slowStart || launch.IsParallel() {
+		return
+	}
+	if l := launch.Current(); l.Job != "" {
+		l.Waited = waited
+		newSoloRecord(l, ref.String()).endStart(control.StartWait{}, "")
+	}
+}
+
 func newSoloRecord(l launch.Launch, name string) *soloRecord {
 	host, _ := os.Hostname() // Ignore the error: the host name is optional in a report.
 	host, _, _ = strings.Cut(host, ".")
@@ -65,7 +78,7 @@ func newSoloRecord(l launch.Launch, name string) *soloRecord {
 		Step:  launch.Environment(os.Environ()).InnerFluxJob(),
 		Began: time.Now(), State: control.HostState{Host: host, Phase: control.PhaseDone, Ready: control.Mounted},
 	}}
-	s.Launch, s.Records = launch.Launch{Job: job, Nodes: []string{host}, Self: host, Lookup: l.Lookup}, s.current
+	s.Launch, s.Records = launch.Launch{Job: job, Nodes: []string{host}, Self: host, Waited: l.Waited}, s.current
 	return s
 }
 
@@ -111,13 +124,11 @@ func (s *soloRecord) failed(err error) {
 
 // endStart completes the record. part names the last span; if it is empty, reports divide that span into the phases of a start.
 func (s *soloRecord) endStart(w control.StartWait, part string) {
-	if len(s.attempts) > 0 {
-		w.Spans = append([]control.Phase{{}}, s.attempts...) // the first span is extended by the wrapper's lookup
-	}
-	w.Spans = append(w.Spans, control.Phase{Name: part, Start: s.aloneFrom, End: s.record.State.Took})
+	w.IdleNodes = launch.Environment(os.Environ()).IdleNodes()
+	w.Spans = append(s.attempts, control.Phase{Name: part, Start: s.aloneFrom, End: s.record.State.Took})
 	w.Resolving, w.Fetching, w.Failure = max(0, w.Resolving-s.aloneFrom), s.fetching.Elapsed(), s.failure
 	s.record.StartWait = &w
-	if s.Launch.Lookup+s.record.State.Took >= slowStart || s.record.State.Fallback != "" {
+	if s.Launch.Waited.Total()+s.record.State.Took >= slowStart || s.record.State.Fallback != "" {
 		lifecycle.WaitBriefly(s.Save)
 	}
 }
@@ -135,7 +146,7 @@ func (s *soloRecord) describe(img *image.Image) {
 func (s *soloRecord) pulled(img *image.Image, fallback string) {
 	s.describe(img)
 	s.record.State.Fallback = fallback
-	s.endStart(control.StartWait{IdleNodes: launch.Environment(os.Environ()).IdleNodes()}, control.PartPull)
+	s.endStart(control.StartWait{}, control.PartPull)
 }
 
 // opened adds the image's details and timings to the record. Call it before serving the image.

@@ -24,6 +24,7 @@ import (
 	"github.com/muster-hpc/muster/cmd/muster/internal/cli/render"
 	"github.com/muster-hpc/muster/cmd/muster/internal/config"
 	"github.com/muster-hpc/muster/cmd/muster/internal/container/apptainer"
+	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
 	"github.com/muster-hpc/muster/cmd/muster/internal/open"
 	"github.com/muster-hpc/muster/lazyfs/tree"
 	"github.com/muster-hpc/muster/ztoc"
@@ -53,6 +54,7 @@ type conversion struct {
 	Confirmed  bool   // as in open.Opener
 	Warns      bool   // the user sees the sentences about fallbacks, which go to standard output
 	Scratch    string // temporary directory, deleted afterwards; holds the layers unless Background is set
+	Waited     launch.Waited
 }
 
 // encode makes the argument of a helper. JSON would alter paths that are not UTF-8.
@@ -88,7 +90,9 @@ func (c *call) fill(ctx context.Context, s source) error {
 	lock, err := s.Entry.TryLock(ctx)
 	if errors.Is(err, apptainer.ErrLocked) {
 		c.announce("waiting for another task to convert")
+		began := time.Now()
 		lock, err = s.Entry.Lock(ctx)
+		c.waited.OtherTask += time.Since(began)
 	}
 	if err != nil {
 		return err
@@ -127,7 +131,7 @@ func (c *call) convert(ctx context.Context, s source, file string) error {
 	if isVerbose() || c.showsProgress() {
 		notes = os.Stderr
 	}
-	v := conversion{Source: s, Output: file, Scratch: scratch.path(), Warns: !c.isSet("silent")}
+	v := conversion{Source: s, Output: file, Scratch: scratch.path(), Warns: !c.isSet("silent"), Waited: c.takeWaited()}
 	v.Confirmed = !c.Starts() && s.Digest == "" && !strings.Contains(s.URI, "@") // the user keeps the file, and no lookup has confirmed its tag yet
 	return v.run(ctx, notes)
 }
@@ -160,7 +164,7 @@ func Convert(ctx context.Context, opener open.Opener, argument string, notes io.
 		return err
 	}
 	opener = v.Source.withCache(opener)
-	opener.Notify, opener.Pulls, opener.Confirmed = open.PrintTo(os.Stdout), !v.Background, v.Confirmed
+	opener.Notify, opener.Pulls, opener.Confirmed, opener.Waited = open.PrintTo(os.Stdout), !v.Background, v.Confirmed, v.Waited
 	applyLimits(opener.Config, v.Source.Limits)
 	if v.Background {
 		applyLimits(opener.Config, backgroundLimits)

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"time"
 
 	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/origin"
@@ -21,7 +22,7 @@ import (
 // ServeCommand is the muster command that leads to Serve.
 const ServeCommand = "serve-view"
 
-// A view is the first argument of ServeCommand. The second is the duration of the wrapper's lookup.
+// A view is the first argument of ServeCommand. The second is the wrapper's launch.Waited.
 type view struct {
 	Source   source
 	Alias    string // the path by which Apptainer accesses the mount; see apptainer.NewAlias
@@ -47,7 +48,7 @@ type server struct {
 // ctx stops the export but not the mount. Progress messages are written to notes.
 func Serve(ctx context.Context, opener open.Opener, args []string, p tree.Presentation, notes io.Writer) error {
 	s := &server{launch: launch.Current()}
-	err := errors.Join(decode(args[0], &s.view), decode(args[1], &s.launch.Lookup))
+	err := errors.Join(decode(args[0], &s.view), decode(args[1], &s.launch.Waited))
 	if err != nil {
 		return err
 	}
@@ -140,7 +141,9 @@ func (s *server) openImage(ctx context.Context, p tree.Presentation, notes io.Wr
 func (s *server) shareDownload(ctx context.Context, notes io.Writer) {
 	if s.export.isOpeningElsewhere() {
 		fmt.Fprintf(notes, "muster: waiting for another task to open %s\n", s.Source.URI)
+		began := time.Now()
 		s.export.awaitOpened(ctx)
+		s.launch.OtherTask += time.Since(began)
 	}
 	r, err := s.Source.Entry.Record()
 	if err == nil && s.export.contended && !s.export.isParallel() && !s.opener.IsInApptainersCache(r.Image) {

@@ -189,10 +189,11 @@ func (o options) checkUserMounts() error {
 
 // mount executes the real program on a mount. It returns only if that is not possible.
 func (c *call) mount(ctx context.Context, v view) error {
-	mounted, lease, err := container.AttachView(ctx, []string{ServeCommand, encode(v)}, encode(c.lookup))
+	mounted, lease, err := container.AttachView(ctx, []string{ServeCommand, encode(v)}, encode(c.waited))
 	if err != nil {
 		return err
 	}
+	c.waited = launch.Waited{}
 	defer func() { _, _ = lease.Release() }()
 	err = c.checkView(ctx, mounted)
 	if err != nil {

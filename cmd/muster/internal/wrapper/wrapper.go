@@ -30,6 +30,7 @@ import (
 	"github.com/muster-hpc/muster/cmd/muster/internal/config"
 	"github.com/muster-hpc/muster/cmd/muster/internal/container/apptainer"
 	"github.com/muster-hpc/muster/cmd/muster/internal/container/apptainer/cmdline"
+	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
 	"github.com/muster-hpc/muster/cmd/muster/internal/open"
 	"github.com/muster-hpc/muster/internal/jobenv"
 	"github.com/muster-hpc/muster/internal/sitepolicy"
@@ -56,7 +57,7 @@ type call struct {
 	program string   // the real one
 	env     []string // for it
 	opener  open.Opener
-	lookup  time.Duration // spent on asking the registry for the image's digest
+	waited  launch.Waited // and not yet recorded
 	options
 	hasRegistryOptions bool // see applyRegistryOptions
 }
@@ -81,6 +82,7 @@ func wrap(link string, args []string, version string) int {
 		args = c.withSharedDirs(context.Background(), args)
 		err := c.accelerate(context.Background(), args)
 		if errors.Is(err, errPulled) {
+			c.recordWaited()
 			return 0
 		}
 		if status, ok := errors.AsType[exitStatus](err); ok {
@@ -99,7 +101,20 @@ func wrap(link string, args []string, version string) int {
 	return exitCannotExecute
 }
 
+// takeWaited returns the waits so far to a caller that has them recorded.
+func (c *call) takeWaited() (w launch.Waited) {
+	w, c.waited = c.waited, launch.Waited{}
+	return w
+}
+
+func (c *call) recordWaited() {
+	if c.waited.Total() > 0 {
+		open.RecordWaited(c.ImageArg(), c.takeWaited())
+	}
+}
+
 func (c *call) execReal(args []string) error {
+	c.recordWaited()
 	return runtime.Exec(c.program, append([]string{c.name}, args...), c.env)
 }
 

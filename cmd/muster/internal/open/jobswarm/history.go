@@ -52,22 +52,22 @@ func shortKey(s string) string { return store.Key(s)[:16] }
 // saveRecords writes this node's records. A failure only costs the report.
 func saveRecords(l launch.Launch, records []control.Record) {
 	for _, r := range records {
-		if err := saveRecord(l, beginEarlier(r, l.Lookup)); err != nil {
+		if err := saveRecord(l, beginEarlier(r, l.Waited)); err != nil {
 			slog.Debug("the job will be missing from reports", "cause", err)
 		}
 	}
 }
 
-// beginEarlier returns a copy of r with the start time moved earlier by d, which was spent looking up the tag. The phases keep their
-// absolute times.
-func beginEarlier(r control.Record, d time.Duration) control.Record {
+// beginEarlier returns a copy of r that begins with the task's earlier waits. The phases keep their absolute times.
+func beginEarlier(r control.Record, waited launch.Waited) control.Record {
+	d := waited.Total()
 	r.Began, r.Up = r.Began.Add(-d), max(r.Up-d, 0)
 	r.State.Took += d
 	r.State.Phases = shift(r.State.Phases, d)
-	if r.StartWait != nil && len(r.StartWait.Spans) > 0 {
+	if d > 0 && r.StartWait != nil && len(r.StartWait.Spans) > 0 {
 		w := *r.StartWait
-		w.Spans, w.Resolving = shift(w.Spans, d), w.Resolving+d
-		w.Spans[0].Start -= d
+		earlier := []control.Phase{{Name: control.PartResolve, End: waited.Lookup}, {Name: control.PartOtherTask, Start: waited.Lookup, End: d}}
+		w.Spans, w.Resolving = append(earlier, shift(w.Spans, d)...), w.Resolving+waited.Lookup
 		r.StartWait = &w
 	}
 	return r

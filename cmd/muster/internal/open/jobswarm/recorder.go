@@ -28,7 +28,7 @@ func (r *Recorder) Save() {
 	records := r.Records(r.waited)
 	for i, c := range records {
 		if r.waited > 0 {
-			records[i].Waits.Until = r.lastRead.Sub(c.Began) + r.Launch.Lookup // see beginEarlier
+			records[i].Waits.Until = r.lastRead.Sub(c.Began) + r.Launch.Waited.Total() // see beginEarlier
 		}
 	}
 	saveRecords(r.Launch, records)
