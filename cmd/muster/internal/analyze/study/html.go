@@ -23,8 +23,9 @@ func writePage(w io.Writer, events []costmodel.Event, images *costmodel.Similari
 		Charts  []figure
 		Heat    template.HTML
 		Events  int
+		Warning string
 		Similar *costmodel.Similarity
-	}{Rows: summarize(events), Events: len(events), Similar: images}
+	}{Rows: summarize(events), Events: len(events), Similar: images, Warning: staggered(events)}
 	data.Charts = figures(events)
 	if images != nil {
 		data.Heat = template.HTML(similarity.HeatMap(*images, true)) // HeatMap escapes all text
@@ -37,7 +38,7 @@ var pageFuncs = template.FuncMap{
 }
 
 const pageBody = `<h1>Pulls</h1>
-<p class="note">{{.Events}} pulls. Bars and points are medians over hosts and iterations; light bars extend to the slowest pull.</p>
+<p class="note">{{.Events}} pulls. Bars and points are medians over hosts and iterations; light bars extend to the slowest pull.{{with .Warning}} {{.}}{{end}}</p>
 {{with compareLazy .Rows}}<ul>{{range .}}<li>{{.}}</li>{{end}}</ul>{{end}}
 {{range .Charts}}<h2>{{.Title}}</h2>
 {{.SVG}}

@@ -91,6 +91,9 @@ func (s *Study) Load(ctx context.Context, file string) error {
 		}
 	}
 	for i, e := range s.events {
+		if e.Experiment == s.Experiment && !strings.HasPrefix(e.Image, p.URI+":") && strings.HasSuffix(e.Image, "-layers") {
+			return input.Errorf("%s has results for %s, which is not in %s; give another -o or --experiment", s.eventsFile(), e.Image, p.URI)
+		}
 		if e.Strategy == lazyStrategy && !strings.Contains(e.Run, indexedTag) {
 			s.events[i].Strategy = "muster-no-index"
 		}

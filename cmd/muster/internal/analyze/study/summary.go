@@ -76,6 +76,17 @@ func compareLazy(rows []Row) (sentences []string) {
 	return sentences
 }
 
+// staggered returns a warning if the nodes of a run did not pull at the same time, and otherwise "".
+func staggered(events []costmodel.Event) string {
+	for _, e := range events {
+		if e.Start > max(1, e.Pull/2) {
+			return fmt.Sprintf("In a run of %s, node %s began %s after the first, so the figures understate simultaneous pulls. "+
+				"Repeat the study inside an allocation of all its nodes, with synchronized clocks.", e.Strategy, e.Node, units.ExactSeconds(e.Start))
+		}
+	}
+	return ""
+}
+
 // Print writes the results as text.
 func (s *Study) Print(w io.Writer) {
 	tw := tabwriter.NewWriter(w, 2, 8, 2, ' ', 0)
@@ -87,6 +98,9 @@ func (s *Study) Print(w io.Writer) {
 	_ = tw.Flush()
 	if text := compareLazy(summarize(s.events)); len(text) > 0 {
 		fmt.Fprintf(w, "\n%s\n", strings.Join(text, "\n"))
+	}
+	if warning := staggered(s.events); warning != "" {
+		fmt.Fprintf(w, "\n%s\n", warning)
 	}
 	fmt.Fprintf(w, "\n%s: %d events; charts: %s\n", s.eventsFile(), len(s.events), s.pageFile())
 }
