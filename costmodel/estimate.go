@@ -228,7 +228,7 @@ func Estimate(s Scenario) (Estimation, error) {
 	ps := s.pieces()
 	e := Estimation{Hosts: s.Hosts, Notes: s.predict(ps)}
 	if len(pulled(ps)) > 0 {
-		e.Notes = append(e.Notes, s.fitRegistry()...)
+		e.Notes = slices.Concat(e.Notes, s.fitRegistry(), s.Model.mixedRuntimes())
 		e.Notes = append(e.Notes, s.applyGivenRate(pulled(ps))...)
 	}
 	for i, p := range ps {

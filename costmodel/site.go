@@ -121,6 +121,24 @@ func (s *Scenario) fitRegistry() []string {
 		seen/1e6, verdict, rate.Mid/1e6)}
 }
 
+// mixedRuntimes returns a note if a site's model has plain pulls by several strategies.
+func (m *Model) mixedRuntimes() []string {
+	if m == nil || m == Study() {
+		return nil
+	}
+	strategies := map[string]bool{}
+	for _, l := range m.Runs {
+		if l.plain() {
+			strategies[l.Strategy] = true
+		}
+	}
+	if len(strategies) < 2 {
+		return nil
+	}
+	return []string{fmt.Sprintf("Plain pulls are an average of %.200s; for one of them, fit a model on its rows alone.",
+		strings.Join(slices.Sorted(maps.Keys(strategies)), ", "))}
+}
+
 // applyGivenRate raises the assumed rate of one response to a pull's given rate, for all strategies alike. It returns a note if other
 // limits keep plain pulls below that rate.
 func (s *Scenario) applyGivenRate(images []piece) []string {

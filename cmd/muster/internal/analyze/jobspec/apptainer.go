@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"path"
 	"slices"
+	"strconv"
 	"strings"
 
 	"github.com/muster-hpc/muster/cmd/muster/internal/container/apptainer/cmdline"
@@ -31,7 +32,7 @@ func (r *scriptReader) apptainer(at place, args []string) (place, []string) {
 		r.job.unresolved = fmt.Errorf("line %d: Apptainer's arguments are not understood (%v); name the image on the command line", at.line, err)
 		return at, nil
 	case c.Starts():
-		r.apptainerStart(at, c.ImageArg())
+		r.apptainerStart(at, c)
 	case c.Verb != "inspect":
 		r.pull(at, c)
 	}
@@ -40,8 +41,15 @@ func (r *scriptReader) apptainer(at place, args []string) (place, []string) {
 }
 
 // apptainerStart counts the image of a container. Apptainer converts an image from a registry to a SIF in its cache.
-func (r *scriptReader) apptainerStart(at place, arg string) {
+func (r *scriptReader) apptainerStart(at place, c cmdline.Command) {
+	arg := c.ImageArg()
 	s := r.trace(r.apptainerImage(at, arg))
+	s.whole = s.whole || r.isOn(c, "unsquash")
+	if r.isOn(c, "disable-cache") && strings.Contains(arg, "://") {
+		r.job.note("Without Apptainer's cache, each container pulls its image again; only one pull per node is counted.")
+		r.use(at, s)
+		return
+	}
 	switch {
 	case s.route != EachNodePulls || s.ref == "":
 	case isUnknown(s.ref) && isUnknown(arg):
@@ -56,6 +64,17 @@ func (r *scriptReader) apptainerStart(at place, arg string) {
 		r.job.note("Apptainer's cache is assumed to be empty, so every node pulls the image.")
 	}
 	r.use(at, s)
+}
+
+// isOn reports whether a flag, or a variable of the script, turns on a switch of Apptainer's.
+func (r *scriptReader) isOn(c cmdline.Command, flag string) bool {
+	variable := strings.ToUpper(strings.ReplaceAll(flag, "-", "_"))
+	value, isGiven := c.Value(flag)
+	if !isGiven {
+		value = cmp.Or(slices.Concat(r.shell.vars["APPTAINER_"+variable], r.shell.vars["SINGULARITY_"+variable], []string{"false"})...)
+	}
+	on, _ := strconv.ParseBool(cmp.Or(value, "true"))
+	return on
 }
 
 // pull counts the image of "apptainer pull" or "apptainer build".

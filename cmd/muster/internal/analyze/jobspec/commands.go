@@ -147,7 +147,7 @@ func (r *scriptReader) command(at place, c command) {
 		case !at.container:
 			r.otherWord(at, word, isProgram)
 			if isProgram || name == "parallel" || name == "xargs" || slices.Contains(mpiLaunchers, name) {
-				at = at.behind(name, words)
+				at = r.behind(at, name, words)
 			}
 			if isProgram && (word == "source" || word == "." || slices.Contains(shells, name)) && len(words) > 0 {
 				r.otherScript(words[0])

@@ -51,7 +51,7 @@ func (at place) within(f flow) place {
 }
 
 // behind returns where a program other than srun and flux runs its arguments.
-func (at place) behind(program string, args []string) place {
+func (r *scriptReader) behind(at place, program string, args []string) place {
 	isParallelXargs := program == "xargs" && slices.ContainsFunc(args, maxProcs.MatchString)
 	if program == "parallel" || isParallelXargs {
 		at.inLoop, at.background = true, true
@@ -63,8 +63,11 @@ func (at place) behind(program string, args []string) place {
 		if i < 0 || i+1 == len(args) {
 			break
 		}
-		if ranks, err := strconv.Atoi(args[i+1]); err == nil && ranks > 0 && ranks < at.nodes {
-			at.nodes = ranks
+		if ranks, err := strconv.Atoi(args[i+1]); err == nil && ranks > 0 && ranks < maxNodes {
+			at.nodes = min(at.nodes, ranks)
+			if slots, _ := strconv.Atoi(r.components[0]["ntasks-per-node"]); slots > 1 && (ranks-1)/slots+1 < min(at.nodes, r.job.Nodes) {
+				at.nodes, at.assumption = (ranks-1)/slots+1, program+" is assumed to fill one node after another"
+			}
 		}
 	case !at.launched && !slices.Contains(localPrograms, program):
 		at.launched, at.assumption = true, describe(program)+" is assumed to start the container on all nodes"

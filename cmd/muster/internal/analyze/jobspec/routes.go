@@ -82,6 +82,7 @@ func (r *scriptReader) write(at place, file string, s source) {
 func (r *scriptReader) convert(at place, ref, file string) {
 	s := r.trace(ref)
 	onOneNode := at.running() == 1 && at.submission == nil
+	s.whole = s.whole || !onOneNode
 	if s.route == EachNodePulls && (onOneNode || r.job.Nodes == 1) {
 		s.route = Converted
 	}

@@ -52,6 +52,9 @@ func (sh *shell) commands(text string, visit func(command)) error {
 		return fmt.Errorf("line %w", err)
 	}
 	w := walker{sh, visit, map[string]*syntax.Stmt{}, map[string]bool{}}
+	if i := slices.IndexFunc(file.Stmts, isExit); i >= 0 {
+		file.Stmts = file.Stmts[:i+1]
+	}
 	w.walk(file, flow{})
 	for _, name := range slices.Sorted(maps.Keys(w.functions)) {
 		if !w.called[name] {
@@ -59,6 +62,11 @@ func (sh *shell) commands(text string, visit func(command)) error {
 		}
 	}
 	return nil
+}
+
+func isExit(s *syntax.Stmt) bool {
+	call, ok := s.Cmd.(*syntax.CallExpr)
+	return ok && len(call.Args) > 0 && call.Args[0].Lit() == "exit" && !s.Background
 }
 
 func (w walker) walk(node syntax.Node, f flow) {
