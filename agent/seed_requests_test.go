@@ -38,12 +38,7 @@ func TestSeedsFollowTheOrderOfTheProfile(t *testing.T) {
 			w.proxy.SetRate(3e6)
 			w.proxy.ResetLog()
 			w.prologs(w.swarm(size, nil), control.StageRequest{Job: "job", Ready: control.Warm, NoMount: true, UID: -1})
-			position := slices.IndexFunc(w.proxy.Log(registry.Match{Ref: string(w.layers[0].Digest)}), func(r registry.Record) bool {
-				var start, end int64
-				_, _ = fmt.Sscanf(r.Range, "bytes=%d-%d", &start, &end)
-				middle := w.size * 93 / 96 // of that part, in the compressed layer
-				return start <= middle && middle <= end
-			})
+			position := w.requestWith(w.size * 93 / 96) // the middle of that part, in the compressed layer
 			if position < 0 || position > 12 {
 				t.Errorf("%d nodes: the profile's beginning is in request %d", size, position)
 			}
@@ -51,7 +46,7 @@ func TestSeedsFollowTheOrderOfTheProfile(t *testing.T) {
 	}
 }
 
-// A program reads its layer from the start, so one of four seeds has the profile's first 20 MB. They take 1.7 s on the registry's link.
+// A program reads its layer from the start, so the first of four seeds has the profile's beginning, and the last one its end.
 func TestSeedsLeaveTheLinkToTheBeginningOfTheProfile(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T) {
 		w := newWorld(t, 96<<20)
@@ -64,8 +59,18 @@ func TestSeedsLeaveTheLinkToTheBeginningOfTheProfile(t *testing.T) {
 		w.proxy.ResetLog()
 		w.prologs(w.swarm(4, nil), control.StageRequest{Job: "job", Ready: control.Mounted, NoMount: true, UID: -1})
 		time.Sleep(20 * time.Second)
-		for _, r := range w.proxy.Log(registry.Match{Ref: string(w.layers[0].Digest)}) {
-			t.Logf("%+v", r)
+		requestOf := func(part int64) int { return w.requestWith(w.size * (4*part + 1) / 96) }
+		if early, late := requestOf(5), requestOf(21); early < 0 || late < early {
+			t.Errorf("part 5 is in request %d, and part 21 in request %d", early, late)
 		}
+	})
+}
+
+// requestWith returns the number of the first request for an offset of the layer, or -1.
+func (w *world) requestWith(offset int64) int {
+	return slices.IndexFunc(w.proxy.Log(registry.Match{Ref: string(w.layers[0].Digest)}), func(r registry.Record) bool {
+		var start, end int64
+		_, _ = fmt.Sscanf(r.Range, "bytes=%d-%d", &start, &end)
+		return start <= offset && offset <= end
 	})
 }

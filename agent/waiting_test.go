@@ -257,6 +257,14 @@ var injectedDelays = []struct {
 		j.start()
 		j.read()
 	}},
+	{"slow reads behind an earlier download", report.CauseOrigin, func(j *timedJob) {
+		j.slowRegistry()
+		earlier := j.request
+		earlier.Job, earlier.Waited = "earlier", -1
+		j.prologs(j.nodes[:1], earlier)
+		j.start()
+		j.read()
+	}},
 	{"slow reads behind a slow link", report.CauseLink, func(j *timedJob) {
 		j.links.Host(j.nodes[2].name).SetLink(memnet.Link{Rate: j.size / 20, Latency: defaultLink.Latency})
 		j.start()
