@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"io"
 	"io/fs"
+	"maps"
 	"os"
 	"slices"
 	"strings"
@@ -278,6 +279,7 @@ func (s *Store) pinned() (itemSet, error) {
 			}
 		}
 	}
+	maps.DeleteFunc(keep.files, func(f File, _ bool) bool { return f.Kind == KindWarm }) // they only save time
 	return keep, nil
 }
 

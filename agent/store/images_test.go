@@ -238,7 +238,8 @@ func TestPinnedFiles(t *testing.T) {
 	put(t, s, KindTable, "kept", content(1, 300_000))
 	put(t, s, KindTable, "other", content(1, 300_000))
 	put(t, s, KindProfile, "p", content(1, 300))
-	if err := s.PutImage(Image{Key: "im", Files: []File{{KindTable, "kept"}}}); err != nil {
+	put(t, s, KindWarm, "copy", content(1, 300_000))
+	if err := s.PutImage(Image{Key: "im", Files: []File{{KindTable, "kept"}, {KindWarm, "copy"}}}); err != nil {
 		t.Fatal(err)
 	}
 	if err := s.Pin("im", nil); err != nil {
@@ -246,6 +247,9 @@ func TestPinnedFiles(t *testing.T) {
 	}
 	for i := range 3 {
 		fill(t, s, content(uint64(i), 3<<20), 0)
+	}
+	if has(s, KindWarm, "copy") {
+		t.Error("the pin has kept the decompressed copy")
 	}
 	if !has(s, KindTable, "kept") || has(s, KindTable, "other") || !has(s, KindProfile, "p") {
 		t.Errorf("left: %v %v %v", has(s, KindTable, "kept"), has(s, KindTable, "other"), has(s, KindProfile, "p"))
