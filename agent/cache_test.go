@@ -188,7 +188,7 @@ func TestForgottenStageGivesWay(t *testing.T) {
 }
 
 func TestMountOutsideJobsGivesWay(t *testing.T) {
-	for job, code := range map[string]int{"": 0, "slurm-1": 7} {
+	for job, code := range map[string]int{"": 0, "flux-1": 7} {
 		w, other := newWorld(t, 4<<20), newWorld(t, 1<<20, 4<<20)
 		n := w.mountingNode(w.size+other.size-1<<20, 0)
 		img, _, err := w.lease(n, control.StageRequest{Job: job, Image: w.image}, nil)

@@ -75,15 +75,19 @@ func (s *Store) LeaveRoomFor(im Image) (stays bool) {
 	return size <= limit
 }
 
-// LeaveRoomForUsers is called when a job of root's agent has ended. If users have their stores on the same disk, it evicts unused data down
-// to the default quota that the store would get now. The users' stricter idleLimit would cost all jobs their cache, and undo prestaging.
+// CrowdsUsers reports whether the store of root's agent exceeds the default quota that it would get now, on a disk where users have
+// their stores too. Their stricter idleLimit would cost all jobs their cache, and undo prestaging.
+func (s *Store) CrowdsUsers() bool {
+	return s.followsDisk && !s.sharesDisk && s.Used() > DefaultQuota(s.dir, s.fs, s.Used()) && s.isBesideUsers()
+}
+
+// LeaveRoomForUsers evicts unused data down to that quota. A quarter of it stays for recently used images, even if pins and
+// running jobs take the rest.
 func (s *Store) LeaveRoomForUsers() {
-	if !s.followsDisk || s.sharesDisk {
-		return
-	}
-	used := s.Used()
-	limit := DefaultQuota(s.dir, s.fs, used)
-	if used <= limit || !s.isBesideUsers() {
+	limit := DefaultQuota(s.dir, s.fs, s.Used())
+	taken, _ := s.withPinned(s.lockedSpace(nil)) // after an error eviction fails too
+	limit = max(limit, taken+limit/4)
+	if s.Used() <= limit {
 		return
 	}
 	if err := s.lock.lock(); err != nil {

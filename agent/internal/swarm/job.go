@@ -80,7 +80,7 @@ func (sw *Swarm) newJob(id string, q resolve.Request) *Job {
 			j.indexes.Close()
 		}
 		if j.Session != nil && sw.ctx.Err() == nil { // running jobs outlive a stopping agent
-			sw.o.Store.LeaveRoomForUsers()
+			sw.leaveRoomForUsers()
 		}
 	})
 	j.Consumer = sw.Owner.Attach(j)

@@ -60,7 +60,7 @@ func (sw *Swarm) CanFreeSpace() bool {
 }
 
 // reclaim ends the first of some yielding jobs that nobody needs, and reports whether there was one.
-func (sw *Swarm) reclaim(candidates []*Job, next resolve.Request) bool {
+func (sw *Swarm) reclaim(candidates []*Job, forWhom string) bool {
 	for _, j := range candidates {
 		asked := j.request.lastAsked()
 		if j.isNeededHere() || j.isNeededByStarter() {
@@ -75,7 +75,7 @@ func (sw *Swarm) reclaim(candidates []*Job, next resolve.Request) bool {
 		if !isUnchanged {
 			continue
 		}
-		sw.Log.Audit("unstage", "job", j.Request().Job, "uid", j.Request().UID, "cause", "unused, and job "+next.Job+" needs the space")
+		sw.Log.Audit("unstage", "job", j.Request().Job, "uid", j.Request().UID, "cause", "unused, and "+forWhom+" needs the space")
 		if err := sw.End(j); err == nil {
 			return true
 		}
@@ -83,11 +83,32 @@ func (sw *Swarm) reclaim(candidates []*Job, next resolve.Request) bool {
 	return false
 }
 
+// leaveRoomForUsers shrinks a cache that has taken too much of a shared disk. Forgotten stages end first, or else they would stay at the
+// cost of the images in daily use.
+func (sw *Swarm) leaveRoomForUsers() {
+	if !sw.o.Store.CrowdsUsers() {
+		return
+	}
+	isRunning := sw.shrinking.Swap(true) // ending a stage leads here again
+	if isRunning {
+		return
+	}
+	sw.Go(func() {
+		defer sw.shrinking.Store(false)
+		for _, j := range sw.yielding(resolve.Request{}) {
+			if j.Request().Within != "" || time.Since(j.request.lastAsked()) > namedGrace {
+				sw.reclaim([]*Job{j}, "the shared disk")
+			}
+		}
+		sw.o.Store.LeaveRoomForUsers()
+	})
+}
+
 // reclaimSlot keeps a user's forgotten stages from using up maxPerUser for that user's jobs.
 func (sw *Swarm) reclaimSlot(q resolve.Request) {
 	isOthers := func(j *Job) bool { return j.Request().UID != q.UID }
 	if q.UID != 0 && q.StagedOn == "" && sw.Job(q.ID()) == nil && len(slices.DeleteFunc(sw.Jobs(), isOthers)) >= maxPerUser {
-		sw.reclaim(slices.DeleteFunc(sw.yielding(q), isOthers), q)
+		sw.reclaim(slices.DeleteFunc(sw.yielding(q), isOthers), "job "+q.Job)
 	}
 }
 

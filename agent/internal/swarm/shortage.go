@@ -49,6 +49,9 @@ func (sw *Swarm) spaceUsers(except *Job) string {
 
 // publicName leaves out a job name that a user has chosen.
 func publicName(q resolve.Request) string {
+	if q.Within != "" {
+		return fmt.Sprintf("a stage in job %.40s", q.Within)
+	}
 	if q.StagedOn != "" && !hasDefaultName(q) {
 		return "a stage"
 	}

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/muster-hpc/muster/agent/fetch"
+	"github.com/muster-hpc/muster/agent/internal/procuse"
 	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/internal/errtext"
 	"github.com/muster-hpc/muster/ztoc"
@@ -61,7 +62,7 @@ func (s *space) reclaimWhileFull() {
 		if sw.o.Store.Room() >= 0 {
 			candidates = slices.DeleteFunc(candidates, (*Job).inUse)
 		}
-		freed = sw.freeIdleSpace() || sw.reclaim(candidates, s.job.Request())
+		freed = sw.freeIdleSpace() || sw.reclaim(candidates, "job "+s.job.Request().Job)
 	}
 }
 
@@ -88,7 +89,7 @@ func (s *space) reclaimFor(err error) bool {
 	}
 	hasStep := slices.ContainsFunc(candidates, func(other *Job) bool { return other.request.getOwner() == ownedByStep })
 	for began := time.Now(); ; time.Sleep(stepExitWait / 10) {
-		freed := j.swarm.reclaim(candidates, j.Request())
+		freed := j.swarm.reclaim(candidates, "job "+j.Request().Job)
 		if freed || !hasStep || time.Since(began) > stepExitWait {
 			_ = j.swarm.o.Store.Repair() // as in freeIdleSpace
 			return freed
@@ -108,8 +109,9 @@ func (s *space) awaitOwnCommand() bool {
 	return false
 }
 
-// unreserveOutsideJobs lets a scheduler's job evict the image of one command that runs outside any job, and reports whether there was
-// one. That command goes on, with its own cache and the registry. None loses its reservation if all would not be enough for err.
+// unreserveOutsideJobs lets a scheduler's job evict the image of one command that runs outside any job or has outlived its own,
+// and reports whether there was one.
+// That command goes on, with its own cache and the registry. None loses its reservation if all would not be enough for err.
 func (s *space) unreserveOutsideJobs(err error) bool {
 	full, isQuota := errors.AsType[*store.FullError](err)
 	q := s.job.Request()
@@ -122,7 +124,10 @@ func (s *space) unreserveOutsideJobs(err error) bool {
 	for _, other := range s.job.swarm.Jobs() {
 		state, size := other.Progress.State(), other.space.size.Load()
 		isSettled := other.traits().Leased && state.Done() && state.Present >= state.Total
-		if !isSettled || !hasDefaultName(other.Request()) || size == 0 {
+		if !isSettled || size == 0 {
+			continue
+		}
+		if theirs := other.Request(); !hasDefaultName(theirs) && !procuse.HasEnded(s.job.ctx, theirs.Job) {
 			continue
 		}
 		most += size + metadataAllowance
@@ -216,6 +221,9 @@ func (s *space) admitPrestage(blobs []ztoc.BlobRef) error {
 func (s *space) releaseUnused() {
 	if !s.job.hasReaders() {
 		s.release()
+	}
+	if s.job.request.getOwner() == ownedByUser { // it may never end
+		s.job.swarm.leaveRoomForUsers()
 	}
 }
 
