@@ -47,6 +47,9 @@ func (a *Agent) fault() *control.Error {
 	if err == nil && a.o.Mounts != "" {
 		err = cmp.Or(lazyfs.CheckFUSE(), a.checkRoomForMounts())
 	}
+	if err == nil && a.o.CheckPolicy != nil {
+		err = a.o.CheckPolicy()
+	}
 	if err != nil {
 		return &control.Error{Text: err.Error(), Code: a.o.ExitCode(err)}
 	}

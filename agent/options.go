@@ -58,6 +58,8 @@ type Options struct {
 	MountConf     MountConf
 	Prestage      []string               // images to fetch at startup
 	Images        func(ref string) error // the site's image policy; nil allows all
+	// CheckPolicy, if not nil, returns an error if Approve would refuse every image.
+	CheckPolicy func() error
 	// Approve, if not nil, can refuse a user's image. The node that resolves it for a job calls Approve before any layer is fetched.
 	Approve func(ctx context.Context, img origin.Image, uid uint32) error
 	// MayStageOn, if not nil, can refuse an ordinary user's request to stage an image on other nodes.

@@ -55,8 +55,9 @@ func (d *Daemon) agentOptions() (agent.Options, error) {
 		Unpack:      cfg.Containerd.Unpack,
 		DiskLimit:   cfg.Containerd.DiskLimit,
 
-		Approve:    d.approve,
-		MayStageOn: d.mayStageOn,
+		CheckPolicy: d.checkPolicy,
+		Approve:     d.approve,
+		MayStageOn:  d.mayStageOn,
 
 		Seed:      func(node string) bool { return IsSeed(cfg, node) },
 		Scheduler: func(node string) bool { return hostlist.Match(cfg.Cluster.Schedulers, node) },

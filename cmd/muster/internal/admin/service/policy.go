@@ -3,6 +3,7 @@ package service
 import (
 	"context"
 	"fmt"
+	"os/exec"
 	"path"
 	"slices"
 
@@ -32,6 +33,17 @@ func (d *Daemon) approve(ctx context.Context, img origin.Image, uid uint32) erro
 	cfg, _ := d.Settings()
 	q := sitepolicy.About(img, uid)
 	return q.Verdict(ctx, q.Ask(ctx, cfg.Policy.Command))
+}
+
+func (d *Daemon) checkPolicy() error {
+	cfg, _ := d.Settings()
+	if cfg.Policy.Command == "" {
+		return nil
+	}
+	if _, err := exec.LookPath(cfg.Policy.Command); err != nil {
+		return fmt.Errorf("policy.command cannot run, so all images are refused: %v; install it with mode 755", err)
+	}
+	return nil
 }
 
 // mayStageOn applies policy.job-nodes-only.
