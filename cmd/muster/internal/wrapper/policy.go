@@ -6,11 +6,13 @@ import (
 	"errors"
 	"fmt"
 	"os"
+	"path/filepath"
 	"slices"
 	"strings"
 
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/cmd/muster/internal/config"
+	"github.com/muster-hpc/muster/cmd/muster/internal/container/apptainer"
 	"github.com/muster-hpc/muster/cmd/muster/internal/container/apptainer/cmdline"
 	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
 	"github.com/muster-hpc/muster/cmd/muster/internal/open"
@@ -96,13 +98,28 @@ func (c *call) approveUnchanged(ctx context.Context, args []string) ([]string, e
 		}
 		return args, err
 	}
-	if strings.HasPrefix(name, "instance://") {
+	if strings.HasPrefix(name, "instance://") || c.isStagedRoot(name) {
 		return args, nil
+	}
+	if s, isCached := c.sourceOfSIF(name); isCached {
+		return args, c.approve(ctx, s)
 	}
 	if _, err := os.Stat(name); err == nil {
 		name, _ = hostpath.Abs(name) // empty without a working directory
 	}
 	return args, c.opener.Approve(ctx, launch.Current().Job, sitepolicy.Question{Name: name, UID: uint32(os.Geteuid())})
+}
+
+// isStagedRoot reports whether a path is the root of an image that the agent has approved and mounted.
+func (c *call) isStagedRoot(path string) bool {
+	real, mounts := hostpath.Real(path), hostpath.Real(c.opener.Config.Agent.Mounts)
+	return filepath.Base(real) == "rootfs" && filepath.Dir(filepath.Dir(real)) == mounts
+}
+
+// sourceOfSIF returns the image that the wrapper has converted to a file in Apptainer's cache. APPTAINER_CONTAINER leads to such a file.
+func (c *call) sourceOfSIF(path string) (source, bool) {
+	s, _, err := c.recordedSource(apptainer.EntryAt(hostpath.Real(path)))
+	return s, err == nil
 }
 
 func cannotAsk(ctx context.Context, name string, cause error) error {

@@ -164,7 +164,11 @@ func (c *call) accelerate(ctx context.Context, args []string) (err error) {
 	case isRemote(c.ImageArg()):
 		return c.start(ctx)
 	}
-	return c.startShared(ctx, c.ImageArg())
+	err = c.startShared(ctx, c.ImageArg())
+	if _, isCached := c.sourceOfSIF(c.ImageArg()); isCached && sitepolicy.IsRefusal(err) {
+		return errors.New("the policy does not allow sharing the file") // approveUnchanged asks about its image
+	}
+	return err
 }
 
 // checkUseful rejects most calls by their arguments and muster's settings, so that those cost next to nothing.
