@@ -39,12 +39,14 @@ type storedRecord struct {
 }
 
 // HistoryDir returns the directory of the records of the user's jobs.
-func HistoryDir() (string, error) {
-	home, err := os.UserHomeDir()
-	if err != nil {
-		return "", err
+func HistoryDir() (string, error) { return historyDir(os.Getenv) }
+
+func historyDir(getenv func(string) string) (string, error) {
+	home := getenv("HOME")
+	if home == "" {
+		return "", errors.New("$HOME is not defined")
 	}
-	return filepath.Join(cmp.Or(os.Getenv("XDG_STATE_HOME"), filepath.Join(home, ".local", "state")), "muster", "jobs"), nil
+	return filepath.Join(cmp.Or(getenv("XDG_STATE_HOME"), filepath.Join(home, ".local", "state")), "muster", "jobs"), nil
 }
 
 func shortKey(s string) string { return store.Key(s)[:16] }

@@ -4,8 +4,11 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
+	"path/filepath"
+	"sync/atomic"
 
 	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
+	"github.com/muster-hpc/muster/cmd/muster/internal/lifecycle"
 	"github.com/muster-hpc/muster/internal/errtext"
 )
 
@@ -43,4 +46,18 @@ func ClaimNotice(l launch.Launch, subject string) bool {
 	err = createLink(link, "told")
 	unrecorded := !errors.Is(err, fs.ErrExist) && l.IsFirstNode()
 	return err == nil || unrecorded
+}
+
+// WasTold is the opposite of ClaimNotice for a hook, whose environment is not the job's. If in doubt, it reports false.
+func WasTold(getenv func(string) string, job, subject string) bool {
+	root, err := historyDir(getenv)
+	if err != nil {
+		return false
+	}
+	var told atomic.Bool
+	lifecycle.WaitBriefly(func() {
+		err := createLink(filepath.Join(root, shortKey(job), shortKey(subject)+".notice"), "told")
+		told.Store(errors.Is(err, fs.ErrExist))
+	})
+	return told.Load()
 }

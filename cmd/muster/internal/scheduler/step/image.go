@@ -13,6 +13,7 @@ import (
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/cmd/internal/sharedfs"
+	"github.com/muster-hpc/muster/cmd/muster/internal/open/jobswarm"
 	"github.com/muster-hpc/muster/cmd/muster/internal/scheduler/job"
 	"github.com/muster-hpc/muster/internal/hostpath"
 	"github.com/muster-hpc/muster/internal/outage"
@@ -148,7 +149,7 @@ func (r *Hooks) mountedImage(ctx context.Context, s *step, image string) (string
 	if s.Number != "" && s.Number != "0" && !s.IsScript { // an earlier step has said it
 		record.Fallback = ""
 	}
-	r.warn(image, record.Offline, record.Fallback)
+	r.warn(s, image, record.Offline, record.Fallback)
 	tree := record.Rootfs
 	if tree == "" {
 		// Set s.listed before staging, so that the image is released even if staging fails.
@@ -164,12 +165,17 @@ func (r *Hooks) mountedImage(ctx context.Context, s *step, image string) (string
 	return tree, nil
 }
 
-// warn tells the user how staging has differed from the usual. Only the node that has resolved the image knows that.
-func (r *Hooks) warn(image string, offline bool, fallback string) {
+// warn tells the user how staging has differed from the usual. Only the node that has resolved the image knows that, but behind
+// a firewall each node resolves it.
+func (r *Hooks) warn(s *step, image string, offline bool, fallback string) {
 	if offline {
 		r.plugin.say("image %s: %s", image, outage.Warning)
 	}
-	if fallback != "" {
+	if fallback == "" {
+		return
+	}
+	wasTold := len(s.Hosts) > 1 && jobswarm.WasTold(s.Getenv, s.Stage(), image)
+	if !wasTold {
 		r.plugin.say("image %s: %s", image, fallback)
 	}
 }

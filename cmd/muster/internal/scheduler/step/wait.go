@@ -150,7 +150,7 @@ func (r *Hooks) stageAsUser(ctx context.Context, s *step, j jobhooks.Job) (strin
 		return o.Code == control.CodeUnreachable
 	})
 	s.staged, s.over = true, o.Over
-	r.warn(j.Image, o.Offline, o.Fallback)
+	r.warn(s, j.Image, o.Offline, o.Fallback)
 	switch {
 	case o.Code == 0 && o.Mount != "":
 		return o.Mount, nil
