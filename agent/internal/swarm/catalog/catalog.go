@@ -45,6 +45,7 @@ type Catalog struct {
 	Options
 	images     *lru.Cache[ztoc.Digest, recent] // by imageKey
 	downloads  sync.Map                        // pull ID → *download
+	documents  memo.Map[string, *document]     // by pull ID
 	served     memo.Map[string, bool]          // see NoteServed
 	announced  announced
 	proofs     memo.Flight[ztoc.Digest, []byte]
@@ -68,6 +69,7 @@ func New(o Options) *Catalog {
 	peer.Handle(o.Node.Server, profileRPC, c.handleProfile)
 	peer.Handle(o.Node.Server, versionsRPC, c.handleVersions)
 	peer.Handle(o.Node.Server, awaitBlobRPC, c.handleAwaitBlob)
+	peer.Handle(o.Node.Server, awaitDocumentRPC, c.handleAwaitDocument)
 	return c
 }
 

@@ -18,6 +18,7 @@ func TestWire(t *testing.T) {
 	wiretest.RPC(t, profileRPC)
 	wiretest.RPC(t, versionsRPC)
 	wiretest.RPC(t, awaitBlobRPC)
+	wiretest.RPC(t, awaitDocumentRPC)
 	img := origin.Image{Manifest: []byte("manifest"), Config: []byte("config")}
 	wiretest.Golden(t, "credential-proof", proof("node", img, map[string]string{"b": "u:p", "a": "v:q"}))
 	img.Layers = []origin.Descriptor{{Digest: "large", Size: 1 << 20}, {Digest: "small", Size: 100}}

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"cmp"
 	"context"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
@@ -58,21 +59,64 @@ func (c *cachingRepository) Resolve(ctx context.Context, platform string) (origi
 	return img, err
 }
 
-func (c *cachingRepository) resolve(ctx context.Context, platform string) (origin.Image, error) {
+func (c *cachingRepository) resolve(ctx context.Context, platform string) (img origin.Image, err error) {
 	ref := c.Reference()
-	if img, ok := c.search.Image(ctx, ref); ok {
-		d, err := c.Digest(ctx, cmp.Or(string(ref.Digest), ref.Tag))
-		if errors.Is(err, origin.ErrUnreachable) || errors.Is(err, origin.ErrTooMany) {
-			return origin.Image{}, err
+	if known, ok := c.search.Image(ctx, ref); ok {
+		return c.confirm(ctx, known, platform)
+	}
+	if _, isServed := c.r.Catalog.ServedManifest(ref, ref.Digest); isServed || ref.IsLocal() || ref.IsFile() {
+		return c.r.resolveServed(ctx, c.Repository, platform)
+	}
+	c.search.Document(ctx, ref.String()+" "+platform, func(earlier []byte) (encoded []byte) {
+		img, err = image.DecodeImage(earlier, ref, platform)
+		if err == nil {
+			img, err = c.confirm(ctx, img, platform)
+		} else {
+			img, err = c.Repository.Resolve(ctx, platform)
 		}
 		if err == nil {
-			img, err = origin.Replay(ctx, c.Repository, d, platform, img)
+			encoded, _ = image.EncodeImage(img) // otherwise later resolvers download it too
 		}
-		if err == nil {
-			return img, nil
-		}
+		return encoded
+	})
+	return img, err
+}
+
+// confirm resolves the reference with one HEAD request if it still leads to a known image.
+func (c *cachingRepository) confirm(ctx context.Context, known origin.Image, platform string) (origin.Image, error) {
+	ref := c.Reference()
+	d, err := c.Digest(ctx, cmp.Or(string(ref.Digest), ref.Tag))
+	if errors.Is(err, origin.ErrUnreachable) || errors.Is(err, origin.ErrTooMany) {
+		return origin.Image{}, err
+	}
+	if err == nil {
+		known, err = origin.Replay(ctx, c.Repository, d, platform, known)
+	}
+	if err == nil {
+		return known, nil
 	}
 	return c.r.resolveServed(ctx, c.Repository, platform)
+}
+
+// Manifest shares the manifests of an image's attached indexes.
+func (c *cachingRepository) Manifest(ctx context.Context, target string) (m origin.Manifest, err error) {
+	d, err := ztoc.ParseDigest(target)
+	if err != nil || c.resolved == nil || c.Reference().IsLocal() {
+		return c.Repository.Manifest(ctx, target)
+	}
+	resume := origin.SuspendTimeout(ctx) // as in Blob
+	c.search.Document(ctx, c.Reference().WithDigest(d).String(), func(earlier []byte) []byte {
+		resume()
+		m = origin.Manifest{Digest: d, Body: earlier}
+		var head struct{ MediaType string }
+		err = json.Unmarshal(earlier, &head)
+		m.MediaType = head.MediaType
+		if err != nil || ztoc.DigestOf(earlier) != d {
+			m, err = c.Repository.Manifest(ctx, target)
+		}
+		return m.Body
+	})
+	return m, err
 }
 
 // resolveServed resolves a reference without downloading the manifests that the node's mirror has just served.

@@ -1,0 +1,70 @@
+package catalog
+
+import (
+	"context"
+	"crypto/rand"
+	"time"
+
+	"github.com/muster-hpc/muster/agent/image"
+	"github.com/muster-hpc/muster/agent/internal/swarm/cluster"
+	"github.com/muster-hpc/muster/internal/await"
+	"github.com/muster-hpc/muster/peer"
+	"github.com/muster-hpc/muster/ztoc"
+)
+
+// Registries count manifests against their pull limits, and the tasks of an array ask for the same ones before any node has them in its
+// catalog. So resolvers without a user's credentials pass them along a tree of the pull directory, as in shared.go.
+
+// awaitDocumentRPC waits for the download with a pull ID, and returns its content.
+var awaitDocumentRPC = peer.Question[string, []byte]{Name: "AwaitDocument", MaxAnswer: 2 * image.MaxResolved}
+
+// maxKeptDocument bounds the memory of a document. Manifests and configurations are far smaller.
+const maxKeptDocument = 1 << 20
+
+type document struct {
+	done    chan struct{}
+	content []byte // nil after a failure
+}
+
+// Document calls obtain with what an earlier resolver has downloaded under a name, or with nil. obtain must verify that, and returns the
+// content for later resolvers.
+func (s *Search) Document(ctx context.Context, name string, obtain func(earlier []byte) []byte) {
+	c := s.c
+	if len(s.job.Hosts) > 1 || len(s.job.Secret) > 0 || c.Node.Gossip() == nil {
+		obtain(nil)
+		return
+	}
+	id, d := rand.Text(), &document{done: make(chan struct{})}
+	defer close(d.done)
+	c.documents.Put(id, d, time.Minute)
+	if content := obtain(s.earlierDocument(ctx, id, ztoc.DigestOf([]byte("document "+name)))); len(content) <= maxKeptDocument {
+		d.content = content
+	}
+}
+
+func (s *Search) earlierDocument(ctx context.Context, id string, key ztoc.Digest) []byte {
+	n := s.c.Node
+	ctx, cancel := context.WithCancel(ctx) // after a deadline, JoinPulls would take the node to be behind a firewall
+	defer cancel()
+	giveUp := time.AfterFunc(n.Timeout/10, cancel)
+	defer giveUp.Stop()
+	pulls := n.JoinPulls(ctx, id, []ztoc.Digest{key})[key].Earlier
+	giveUp.Reset(n.Timeout)
+	for _, p := range pulls {
+		if content, err := cluster.Ask(ctx, n, p.Node, awaitDocumentRPC, p.ID); err == nil {
+			return content
+		}
+	}
+	return nil
+}
+
+func (c *Catalog) handleAwaitDocument(ctx context.Context, _, id string) ([]byte, error) {
+	d, ok := c.documents.Get(id)
+	if !ok {
+		return nil, peer.ErrNotHere
+	}
+	if err := await.Chan(ctx, d.done); err != nil {
+		return nil, err
+	}
+	return d.content, nil
+}
