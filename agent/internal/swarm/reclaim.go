@@ -31,8 +31,8 @@ var neededRPC = peer.Question[string, bool]{Name: "Needed"}
 // mayYield reports whether a job with this owner and request, last asked for so long ago, may give way to the request next.
 func mayYield(owner jobOwner, q resolve.Request, age time.Duration, next resolve.Request) bool {
 	switch {
-	case next.Job == prestageJob || next.Delegation != "":
-		return false
+	case next.Job == prestageJob || next.Delegation != "": // no job on this node is waiting
+		return owner == ownedByUser && q.Within != ""
 	case owner == ownedByStep:
 		return q.UID == next.UID && (q.Job == next.Job || q.Job == next.Within)
 	case owner == ownedByUser:
