@@ -37,6 +37,8 @@ func (s *start) whyNotShared() string {
 	localOnOneNode := s.ref.IsLocal() && len(s.launch.Nodes) == 0 && !s.Config.Run.ShareFiles
 	switch {
 	case ownFile || localOnOneNode || errors.Is(s.tasksErr, jobswarm.ErrSlowNetwork):
+	case s.options.RequireLazy && s.Config.Run.Share && len(s.launch.Nodes) > 0:
+		return alone + "--require-lazy turns sharing off; omit it, since the index is used anyway"
 	case s.reason == outOfStep, metNobody && s.earlierStarts > 0:
 		return alone + string(outOfStep) + "; run the commands in one container, or set MUSTER_RUN_SHARE=false for those of a single node"
 	case metNobody && s.agentErr != nil: // the other nodes have probably used their agents

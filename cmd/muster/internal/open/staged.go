@@ -71,6 +71,9 @@ func (s *start) gather() {
 	s.stepWait, s.imageWait = newMarker(cache, "waited", l.Job, l.Step, l.Instance, isLater), newMarker(cache, "waited", scope)
 	s.stepWaited, s.imageWaited = s.stepWait.isSet(), s.imageWait.isSet()
 	s.lastAdvice = s.imageWait.text()
+	if s.imageWaited && s.StagedOnly && jobswarm.WasMissed(l) {
+		s.imageWaited = false
+	}
 	if !ref.IsLocal() { // every node would have to list a directory again
 		s.last, _ = cachedVersion(ref, s.options)
 		s.cached = hasLayers(cache, s.last) && !s.StagedOnly

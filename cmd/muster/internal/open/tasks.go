@@ -42,6 +42,9 @@ func (s *start) fromTasks(ctx context.Context, way route) (*image.Image, func(),
 		switch {
 		case err == nil:
 			s.imageWait.set(false)
+			if img.Fallback != "" && s.StagedOnly {
+				jobswarm.NoteAbsence(l)
+			}
 		case errors.Is(err, jobswarm.ErrNoPeers):
 			s.imageWait.setText(jobswarm.Advice(err))
 		}

@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
+	"os"
 	"path/filepath"
 	"sync/atomic"
 
@@ -60,4 +61,16 @@ func WasTold(getenv func(string) string, job, subject string) bool {
 		told.Store(errors.Is(err, fs.ErrExist))
 	})
 	return told.Load()
+}
+
+const absenceSubject = "absent nodes"
+
+// NoteAbsence records that some nodes of a job have met, and have waited for others in vain.
+func NoteAbsence(l launch.Launch) { ClaimNotice(l, absenceSubject) }
+
+// WasMissed reports whether NoteAbsence was called. A node that has stopped coming should then come again.
+func WasMissed(l launch.Launch) bool {
+	link, _ := jobFile(l.Job, absenceSubject, ".notice") // without a home directory, there is none
+	_, err := os.Lstat(link)
+	return err == nil
 }
