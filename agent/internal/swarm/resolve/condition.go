@@ -3,7 +3,9 @@ package resolve
 import (
 	"cmp"
 	"context"
+	"errors"
 	"slices"
+	"time"
 
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/image"
@@ -13,15 +15,27 @@ import (
 )
 
 // checkRegistry fails a lease at once if its caller has a copy of the image, this node knows no version, and the registry is unavailable.
+// So it does for a pull if the last attempt has failed too, because the user may have a proxy that the agent lacks.
 func (r *Resolver) checkRegistry(ctx context.Context, q Request, repo origin.Repository) error {
-	if q.OwnCopy == "" || r.lastUse(q).Digest() != "" {
+	ref := repo.Reference()
+	hasOnlyCopy := q.OwnCopy != "" && r.lastUse(q).Digest() == ""
+	failedBefore := q.ForCopy && r.unreachable.Has(ref.Registry)
+	if !hasOnlyCopy && !failedBefore {
 		return nil
 	}
-	ref := repo.Reference()
 	return probe(ctx, func(ctx context.Context) error {
 		_, err := repo.Digest(ctx, cmp.Or(string(ref.Digest), ref.Tag))
 		return err
 	})
+}
+
+// noteReachability remembers for a day that a registry could not be reached, or forgets that.
+func (r *Resolver) noteReachability(registry string, err error) {
+	var ttl time.Duration
+	if errors.Is(err, origin.ErrUnreachable) {
+		ttl = 24 * time.Hour
+	}
+	r.unreachable.Put(registry, true, ttl)
 }
 
 // checkLayers fails a lease that forbids a download, or whose caller has a copy of the image while the agents cannot get its layers.

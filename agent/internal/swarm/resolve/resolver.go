@@ -52,12 +52,13 @@ type Options struct {
 // A Resolver holds what a node remembers about images between jobs.
 type Resolver struct {
 	Options
-	ctx       context.Context
-	arrays    memo.Flight[arrayRequest, string]
-	indexing  memo.Flight[ztoc.BlobRef, error] // see indexCached
-	approved  memo.Map[approval, bool]
-	unindexed memo.Map[string, bool]     // by name@digest: the registry had no index attached
-	outcomes  memo.Map[string, *outcome] // by Request.Delegation
+	ctx         context.Context
+	unreachable memo.Map[string, bool] // by registry
+	arrays      memo.Flight[arrayRequest, string]
+	indexing    memo.Flight[ztoc.BlobRef, error] // see indexCached
+	approved    memo.Map[approval, bool]
+	unindexed   memo.Map[string, bool]     // by name@digest: the registry had no index attached
+	outcomes    memo.Map[string, *outcome] // by Request.Delegation
 }
 
 // New registers the resolver's RPCs. Background work ends with ctx.
@@ -121,6 +122,7 @@ func (r *Resolver) resolve(ctx context.Context, q Request, originWait *stopwatch
 	if isFile {
 		defer file.Close()
 	}
+	defer func() { r.noteReachability(repo.Reference().Registry, err) }()
 	originWait.Start()
 	err = r.checkRegistry(ctx, q, repo)
 	originWait.Stop()

@@ -110,7 +110,8 @@ func (s *start) open(ctx context.Context) (img *image.Image, leave func(), err e
 		img, leave, err = s.fromAgent(ctx, way)
 		s.agent, s.agentErr = false, err
 		// The nodes with a working agent have not waited for a later start.
-		s.parallel = way == agentWithStep && !s.isOtherFile(err)
+		startsOffline := s.isLike(err, origin.ErrUnreachable) && s.ownCopy() != ""
+		s.parallel = way == agentWithStep && !s.isOtherFile(err) && !startsOffline
 	default:
 		img, leave, err = s.approvedFromTasks(ctx, way)
 		s.parallel, s.tasksErr = false, err
