@@ -60,5 +60,8 @@ func (p Opener) Resolve(ctx context.Context, name string) (origin.Image, error) 
 	}
 	defer st.Close()
 	last := outage.LastUseOf(st, uint32(os.Geteuid()), repo.Reference(), "")
-	return image.Resolve(ctx, image.Options{Repo: p.PreferCached(repo), Store: st, LastDigest: last.Digest()})
+	return image.Resolve(ctx, image.Options{
+		Repo: p.PreferCached(repo), Store: st, LastDigest: last.Digest(),
+		UsableOffline: func(origin.Image) bool { return !p.Confirmed }, RefuseUnusable: true,
+	})
 }

@@ -64,7 +64,7 @@ func (c *call) imageOf(ctx context.Context, s source) (origin.Image, error) {
 	return img, err
 }
 
-// approveUnchanged applies the policy to a command that is left to the real program. It returns the arguments, in which a container's
+// approveUnchanged applies the policy to a command that is left to the real program. It returns the arguments, in which the
 // image has the approved digest.
 func (c *call) approveUnchanged(ctx context.Context, args []string) ([]string, error) {
 	command, parseErr := cmdline.Parse(args)
@@ -92,9 +92,11 @@ func (c *call) approveUnchanged(ctx context.Context, args []string) ([]string, e
 		if err := cmp.Or(c.applyRegistryOptions(), c.loadConfig()); err != nil {
 			return nil, cannotAsk(ctx, name, err)
 		}
+		c.opener.Confirmed = !command.Starts()
 		uri, err := c.approvedURI(ctx, source{URI: name})
-		if command.Starts() {
-			args = command.WithImage(uri)
+		args = command.WithImage(uri)
+		if command.Verb == "pull" && command.Output == "" { // otherwise the digest would name the file
+			args = slices.Insert(args, command.Image, DefaultFileName(name))
 		}
 		return args, err
 	}
