@@ -71,7 +71,8 @@ func (a *Agent) checkRoomForMounts() error {
 func (a *Agent) CountRequest(r origin.Request) {
 	a.monitor.CountRequest(r.Status)
 	if !r.Mirror && !errors.Is(r.Err, context.Canceled) { // the registry stands in for a failing mirror
-		a.monitor.CountOutcome(r.Status == 0 || r.Status >= http.StatusInternalServerError)
+		brokeOff := r.Kind == origin.KindBlob && r.Status < http.StatusMultipleChoices && r.Err != nil
+		a.monitor.CountOutcome(brokeOff || r.Status == 0 || r.Status >= http.StatusInternalServerError)
 	}
 }
 
