@@ -3,10 +3,12 @@ package main
 import (
 	"context"
 	"encoding/json"
+	"os"
 
 	"github.com/spf13/cobra"
 
 	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/cmd/muster/internal/admin/install"
 	"github.com/muster-hpc/muster/cmd/muster/internal/scheduler/controller"
 	"github.com/muster-hpc/muster/cmd/muster/internal/scheduler/hook"
 	"github.com/muster-hpc/muster/cmd/muster/internal/scheduler/importer"
@@ -38,7 +40,7 @@ or without the plug-in with --comment=image=REF.`,
 		hookSubcommand(a, "prolog-ctld", "PrologSlurmctld: start prefetching, or hold a job with an invalid image", controller.New, (*controller.Hooks).SlurmPrologCtld),
 		hookSubcommand(a, "epilog-ctld", "EpilogSlurmctld: cancel prefetching for a job that has ended", controller.New, (*controller.Hooks).SlurmEpilogCtld),
 		hookSubcommand(a, "resume", "from ResumeProgram: start prefetching on nodes that boot for a job", controller.New, (*controller.Hooks).SlurmResume),
-		hookSubcommand(a, "watch", "service on the controller: prefetch for jobs that are about to start", controller.New, (*controller.Hooks).SlurmWatch),
+		hookSubcommand(a, "watch", "service on the controller: prefetch for jobs that are about to start", newSlurmWatcher, (*controller.Hooks).SlurmWatch),
 		hookSubcommand(a, "step", "for the plug-in: create a step's container", step.New, (*step.Hooks).SlurmStep),
 	)
 	return c
@@ -59,6 +61,16 @@ func (a *app) fluxHooks() *cobra.Command {
 		hookSubcommand(a, "watch", "service of the instance owner: prefetch for pending jobs, reject invalid images", controller.New, (*controller.Hooks).FluxWatch),
 	)
 	return c
+}
+
+// newSlurmWatcher finds Slurm as the installer does. The service has no script that would set its environment.
+func newSlurmWatcher(c *hook.Call) *controller.Hooks {
+	in := install.FindSlurm(context.Background(), "", "")
+	_ = os.Setenv("PATH", os.Getenv("PATH")+":"+in.Bin())
+	if in.Conf != "" {
+		_ = os.Setenv("SLURM_CONF", in.Conf)
+	}
+	return controller.New(c)
 }
 
 // hookSubcommand makes a command of a hook. Hooks take no arguments.
