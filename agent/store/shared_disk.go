@@ -78,7 +78,7 @@ func (s *Store) LeaveRoomFor(im Image) (stays bool) {
 // CrowdsUsers reports whether the store of root's agent exceeds the default quota that it would get now, on a disk where users have
 // their stores too. Their stricter idleLimit would cost all jobs their cache, and undo prestaging.
 func (s *Store) CrowdsUsers() bool {
-	return s.followsDisk && !s.sharesDisk && s.Used() > DefaultQuota(s.dir, s.fs, s.Used()) && s.isBesideUsers()
+	return s.followsDisk && !s.sharesDisk && s.Used() > DefaultQuota(s.dir, s.fs, s.Used()) && s.UserStores() > 0
 }
 
 // LeaveRoomForUsers evicts unused data down to that quota. A quarter of it stays for recently used images, even if pins and
@@ -98,13 +98,14 @@ func (s *Store) LeaveRoomForUsers() {
 	s.evictOnly(func(it item) bool { return !isRecentFile(it) }, withMargin(limit), math.MaxInt64)
 }
 
-func (s *Store) isBesideUsers() bool {
+// UserStores counts the users' stores in /var/tmp, if that is on this store's disk.
+func (s *Store) UserStores() int {
 	var own, other unix.Stat_t
 	if err := errors.Join(unix.Stat(s.dir, &own), unix.Stat(usersDir, &other)); err != nil || own.Dev != other.Dev {
-		return false
+		return 0
 	}
 	stores, _ := filepath.Glob(usersDir + "/muster-[0-9]*")
-	return len(stores) > 0
+	return len(stores)
 }
 
 // usersDir is where DefaultDir puts the stores of users whose home directory is on a network.

@@ -41,6 +41,9 @@ func (sw *Swarm) spaceUsers(except *Job) string {
 	if pins, _ := sw.o.Store.Pins(); len(pins) > 0 {
 		parts = append(parts, fmt.Sprintf("%d pinned", len(pins)))
 	}
+	if n := sw.o.Store.UserStores(); n > 0 {
+		parts = append(parts, fmt.Sprintf("the disk also has the caches /var/tmp/muster-UID of %d users", n))
+	}
 	if len(parts) == 0 {
 		return ""
 	}
