@@ -5,7 +5,6 @@ import (
 	"crypto/rand"
 	"time"
 
-	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/internal/swarm/cluster"
 	"github.com/muster-hpc/muster/internal/await"
 	"github.com/muster-hpc/muster/peer"
@@ -16,7 +15,7 @@ import (
 // catalog. So resolvers without a user's credentials pass them along a tree of the pull directory, as in shared.go.
 
 // awaitDocumentRPC waits for the download with a pull ID, and returns its content.
-var awaitDocumentRPC = peer.Question[string, []byte]{Name: "AwaitDocument", MaxAnswer: 2 * image.MaxResolved}
+var awaitDocumentRPC = peer.Question[string, []byte]{Name: "AwaitDocument", MaxAnswer: 2 * maxKeptDocument}
 
 // maxKeptDocument bounds the memory of a document. Manifests and configurations are far smaller.
 const maxKeptDocument = 1 << 20

@@ -29,11 +29,11 @@ func (r *Resolver) checkRegistry(ctx context.Context, q Request, repo origin.Rep
 	})
 }
 
-// noteReachability remembers for a day that a registry could not be reached, or forgets that.
+// noteReachability remembers for an hour that a registry could not be reached, or forgets that.
 func (r *Resolver) noteReachability(registry string, err error) {
 	var ttl time.Duration
 	if errors.Is(err, origin.ErrUnreachable) {
-		ttl = 24 * time.Hour
+		ttl = time.Hour
 	}
 	r.unreachable.Put(registry, true, ttl)
 }

@@ -122,13 +122,13 @@ func (r *Resolver) resolve(ctx context.Context, q Request, originWait *stopwatch
 	if isFile {
 		defer file.Close()
 	}
-	defer func() { r.noteReachability(repo.Reference().Registry, err) }()
 	originWait.Start()
 	err = r.checkRegistry(ctx, q, repo)
 	originWait.Stop()
 	if err != nil {
 		return res, err
 	}
+	defer func() { r.noteReachability(repo.Reference().Registry, err) }()
 	registry, o := authz.RegistryOf(ref), r.imageOptions(q)
 	accepted := ref != q.Image && r.Authz.ImagePublic(ref)
 	search := r.search(q)

@@ -15,6 +15,7 @@ import (
 	"github.com/muster-hpc/muster/cmd/internal/sharedfs"
 	"github.com/muster-hpc/muster/cmd/muster/internal/config/registries"
 	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
+	"github.com/muster-hpc/muster/cmd/muster/internal/open/jobswarm"
 	"github.com/muster-hpc/muster/internal/hostpath"
 	"github.com/muster-hpc/muster/internal/outage"
 	"github.com/muster-hpc/muster/internal/sitepolicy"
@@ -110,8 +111,7 @@ func (s *start) open(ctx context.Context) (img *image.Image, leave func(), err e
 		img, leave, err = s.fromAgent(ctx, way)
 		s.agent, s.agentErr = false, err
 		// The nodes with a working agent have not waited for a later start.
-		startsOffline := s.isLike(err, origin.ErrUnreachable) && s.ownCopy() != ""
-		s.parallel = way == agentWithStep && !s.isOtherFile(err) && !startsOffline
+		s.parallel = way == agentWithStep && !s.isOtherFile(err)
 	default:
 		img, leave, err = s.approvedFromTasks(ctx, way)
 		s.parallel, s.tasksErr = false, err
