@@ -56,6 +56,9 @@ func policyDecides(c *cell) {
 	}
 	if c.route.name == "wrapper" {
 		c.mustRun(c.hosts[0], `PATH=$PATH:$APPTAINER_DIR/bin; eval "$(muster activate)"; muster run --runtime apptainer `+src.image+" /bin/sh -c :")
+		c.mustRun(c.hosts[0], `set -e; PATH=$PATH:$APPTAINER_DIR/bin; eval "$(muster activate)"; image=docker://`+src.image+`
+			apptainer pull first.sif $image; apptainer exec "$(apptainer exec $image /bin/sh -c 'echo $APPTAINER_CONTAINER')" /bin/sh -c :
+			MUSTER_APPTAINER=off apptainer pull $image; rm first.sif "$(basename $image | tr : _).sif"`)
 	}
 	c.must(exec.Command("sh", "-c", `rm "$0"/*.sig`, dir).Run())
 	c.part("cached", func() { expectRefusal(c, src) })

@@ -18,6 +18,7 @@ import (
 	"github.com/muster-hpc/muster/cmd/muster/internal/open"
 	"github.com/muster-hpc/muster/internal/hostpath"
 	"github.com/muster-hpc/muster/internal/sitepolicy"
+	"github.com/muster-hpc/muster/lazyfs"
 )
 
 // Package open applies policy.command to what is mounted or converted. This file applies it to everything else that the real program gets.
@@ -96,11 +97,15 @@ func (c *call) approveUnchanged(ctx context.Context, args []string) ([]string, e
 		uri, err := c.approvedURI(ctx, source{URI: name})
 		args = command.WithImage(uri)
 		if command.Verb == "pull" && command.Output == "" { // otherwise the digest would name the file
-			args = slices.Insert(args, command.Image, DefaultFileName(name))
+			file := DefaultFileName(name)
+			if c.isSet("oci") {
+				file = strings.TrimSuffix(file, ".sif") + ".oci.sif"
+			}
+			args = slices.Insert(args, command.Image, file)
 		}
 		return args, err
 	}
-	if strings.HasPrefix(name, "instance://") || c.isStagedRoot(name) {
+	if strings.HasPrefix(name, "instance://") || isMountedImage(name) {
 		return args, nil
 	}
 	if s, isCached := c.sourceOfSIF(name); isCached {
@@ -112,16 +117,19 @@ func (c *call) approveUnchanged(ctx context.Context, args []string) ([]string, e
 	return args, c.opener.Approve(ctx, launch.Current().Job, sitepolicy.Question{Name: name, UID: uint32(os.Geteuid())})
 }
 
-// isStagedRoot reports whether a path is the root of an image that the agent has approved and mounted.
-func (c *call) isStagedRoot(path string) bool {
-	real, mounts := hostpath.Real(path), hostpath.Real(c.opener.Config.Agent.Mounts)
-	return filepath.Base(real) == "rootfs" && filepath.Dir(filepath.Dir(real)) == mounts
+// isMountedImage reports whether a path, such as MUSTER_ROOTFS, is the root of an image that muster has approved and mounted.
+func isMountedImage(path string) bool {
+	_, err := lazyfs.Mounted(hostpath.Real(path))
+	return err == nil
 }
 
 // sourceOfSIF returns the image that the wrapper has converted to a file in Apptainer's cache. APPTAINER_CONTAINER leads to such a file.
 func (c *call) sourceOfSIF(path string) (source, bool) {
-	s, _, err := c.recordedSource(apptainer.EntryAt(hostpath.Real(path)))
-	return s, err == nil
+	file := hostpath.Real(path)
+	s, _, err := c.recordedSource(apptainer.EntryAt(file))
+	return s, err == nil && slices.ContainsFunc(apptainer.FindCaches(), func(cache apptainer.Cache) bool {
+		return hostpath.Real(string(cache)) == filepath.Dir(filepath.Dir(file))
+	})
 }
 
 func cannotAsk(ctx context.Context, name string, cause error) error {
