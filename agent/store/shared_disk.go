@@ -75,10 +75,18 @@ func (s *Store) LeaveRoomFor(im Image) (stays bool) {
 	return size <= limit
 }
 
-// CrowdsUsers reports whether the store of root's agent exceeds the default quota that it would get now, on a disk where users have
+// Excess returns by how much the store of root's agent exceeds the default quota that it would get now, on a disk where users have
 // their stores too. Their stricter idleLimit would cost all jobs their cache, and undo prestaging.
-func (s *Store) CrowdsUsers() bool {
-	return s.followsDisk && !s.sharesDisk && s.Used() > DefaultQuota(s.dir, s.fs, s.Used()) && s.UserStores() > 0
+func (s *Store) Excess() int64 {
+	if !s.followsDisk || s.sharesDisk {
+		return 0
+	}
+	used := s.Used()
+	limit := DefaultQuota(s.dir, s.fs, used)
+	if used <= limit || s.UserStores() == 0 {
+		return 0
+	}
+	return used - withMargin(limit)
 }
 
 // LeaveRoomForUsers evicts unused data down to that quota. A quarter of it stays for recently used images, even if pins and

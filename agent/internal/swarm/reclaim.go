@@ -86,7 +86,8 @@ func (sw *Swarm) reclaim(candidates []*Job, forWhom string) bool {
 // leaveRoomForUsers shrinks a cache that has taken too much of a shared disk. Forgotten stages end first, or else they would stay at the
 // cost of the images in daily use.
 func (sw *Swarm) leaveRoomForUsers() {
-	if !sw.o.Store.CrowdsUsers() {
+	excess := sw.o.Store.Excess()
+	if excess == 0 {
 		return
 	}
 	isRunning := sw.shrinking.Swap(true) // ending a stage leads here again
@@ -96,8 +97,13 @@ func (sw *Swarm) leaveRoomForUsers() {
 	sw.Go(func() {
 		defer sw.shrinking.Store(false)
 		for _, j := range sw.yielding(resolve.Request{}) {
-			if j.Request().Within != "" || time.Since(j.request.lastAsked()) > namedGrace {
-				sw.reclaim([]*Job{j}, "the shared disk")
+			isForgotten := j.Request().Within != "" || time.Since(j.request.lastAsked()) > namedGrace
+			if !isForgotten || excess <= 0 {
+				continue
+			}
+			hasEnded := sw.reclaim([]*Job{j}, "the shared disk")
+			if hasEnded {
+				excess -= j.Progress.State().Total
 			}
 		}
 		sw.o.Store.LeaveRoomForUsers()
