@@ -171,7 +171,7 @@ func (b *body) finish(err error) {
 func (b *body) handleReadError(err error) {
 	if b.ctx.Err() != nil {
 		b.err = context.Cause(b.ctx)
-		b.finish(b.err)
+		b.finish(errClosed)
 		return
 	}
 	if b.a.preempted() {

@@ -35,13 +35,14 @@ type Tracker struct {
 	written   func() (time.Duration, int64)
 	baseline  usage
 
-	mu             sync.Mutex
-	state          control.HostState
-	version        int
-	waits          waitLog
-	changed        await.Signal
-	work           *control.Work // set when the job becomes ready or fails
-	busyUntilReady time.Duration // the value of RegistryBusy when the job became ready
+	mu                 sync.Mutex
+	state              control.HostState
+	version            int
+	waits              waitLog
+	changed            await.Signal
+	work               *control.Work // set when the job becomes ready or fails
+	busyUntilReady     time.Duration // the value of RegistryBusy when the job became ready
+	followedUntilReady time.Duration // likewise, of Following
 }
 
 // New starts the clock. written returns the node's total cache write time and bytes.
@@ -108,7 +109,7 @@ func (t *Tracker) Reach(r, want control.Ready) (finished bool) {
 			return
 		}
 		s.Phase, s.Took, s.Present, t.work = control.PhaseDone, now, s.Total, &work
-		t.busyUntilReady = t.RegistryBusy.Elapsed()
+		t.busyUntilReady, t.followedUntilReady = t.RegistryBusy.Elapsed(), t.Following.Elapsed()
 		if s.Ready != control.Complete {
 			s.Present = min(s.Total, t.Cached.Load()+t.Received())
 		}
@@ -171,7 +172,8 @@ func (t *Tracker) Waits() control.Waits {
 		return control.Waits{}
 	}
 	return control.Waits{
-		Reads: t.waits.reads, Origin: t.RegistryBusy.Elapsed() - t.busyUntilReady, Following: t.Following.Elapsed(), Work: t.networkWork(),
+		Reads: t.waits.reads, Origin: t.RegistryBusy.Elapsed() - t.busyUntilReady,
+		Following: t.Following.Elapsed() - t.followedUntilReady, Work: t.networkWork(),
 	}
 }
 
