@@ -27,10 +27,13 @@ type isolation struct {
 	at   time.Time
 }
 
-// IsolatedSince returns CannotReach if the node has been unable to look for concurrent pulls after a time, and otherwise "".
-func (n *Node) IsolatedSince(t time.Time) string {
+// isolationTTL lets later jobs tell their users. A lazy start is over before its own search has timed out.
+const isolationTTL = time.Hour
+
+// Isolation returns CannotReach if the node's last search for concurrent pulls was such, and otherwise "".
+func (n *Node) Isolation() string {
 	last := n.isolated.Load()
-	if last == nil || last.at.Before(t) {
+	if last == nil || time.Since(last.at) > isolationTTL {
 		return ""
 	}
 	return n.CannotReach(last.from)

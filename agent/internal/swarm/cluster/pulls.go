@@ -90,7 +90,7 @@ func (n *Node) JoinPulls(ctx context.Context, id string, keys []ztoc.Digest) map
 			}
 			if IsUnreachable(err) {
 				unreachable.Store(&h.Name)
-			} else if h.Name != n.Name {
+			} else if h.Name != n.Name && ctx.Err() == nil {
 				reachedAny.Store(true)
 			}
 			return answer
@@ -103,7 +103,9 @@ func (n *Node) JoinPulls(ctx context.Context, id string, keys []ztoc.Digest) map
 			}
 		}
 	}
-	if name := unreachable.Load(); name != nil && !reachedAny.Load() {
+	if reachedAny.Load() {
+		n.isolated.Store(nil)
+	} else if name := unreachable.Load(); name != nil {
 		n.isolated.Store(&isolation{*name, time.Now()})
 	}
 	return found

@@ -128,6 +128,7 @@ func (s *start) copyFromAgent(ctx context.Context, cachedOnly bool) (_ ztoc.Dige
 	if err != nil {
 		return "", nil, err
 	}
+	s.tell(img.Fallback)
 	err = s.copyLayers(ctx, img, room)
 	_ = img.Close()
 	if err != nil {
