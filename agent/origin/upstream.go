@@ -7,6 +7,7 @@ import (
 	"net/url"
 	"path/filepath"
 	"slices"
+	"strings"
 
 	lru "github.com/hashicorp/golang-lru/v2"
 
@@ -158,3 +159,12 @@ func (c *Client) hostsFile(registry string) hostsFile {
 
 // repository is the name of ref's repository at e.
 func (e *endpoint) repository(ref Reference) string { return cmp.Or(e.cfg.repository, ref.Repository) }
+
+// HasOwnMirror reports whether a registries.conf that only the calling user reads has another source for an image.
+func HasOwnMirror(ref Reference) bool {
+	conf, _ := loadRegistriesConf() // opening the repository warns of a broken file
+	name := registriesconf.Name{Host: ref.Registry, Repository: ref.Repository, Tag: ref.Tag, Digest: string(ref.Digest)}
+	route := conf.Route(name)
+	isRedirected := len(route.Mirrors) > 0 || route.Primary.Name != name
+	return isRedirected && !strings.HasPrefix(route.File, containersDir+"/")
+}

@@ -56,7 +56,7 @@ func (p Opener) openWhole(ctx context.Context, name string, ref origin.Reference
 	var agentErr error
 	var needsLayers bool
 	var leave func()
-	if !ref.IsLocal() && p.UsesAgent() && !p.hasCurrentVersion(ctx, ref, o) {
+	if !ref.IsLocal() && p.UsesAgent() && !origin.HasOwnMirror(ref) && !p.hasCurrentVersion(ctx, ref, o) {
 		var copied ztoc.Digest
 		needsLayers = o.Verified || !p.StartsLazily(ctx, name, o.Platform)
 		copied, leave, agentErr = s.copyFromAgent(ctx, !needsLayers)
