@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"log/slog"
 	"os"
+	"path/filepath"
 	"slices"
 
 	"github.com/muster-hpc/muster/agent/control"
@@ -58,6 +59,9 @@ func (s *start) gather() {
 	isDirectory := s.version.IsDir() || ref.IsLargeFiles()
 	s.agent, s.parallel = s.UsesAgent(), len(l.Nodes) > 0
 	s.unsharedFile = ref.IsLocal() && !isDirectory && !s.SharesFile(ref.File)
+	if s.unsharedFile && isNodesOwnCopy(ref.File) {
+		s.parallel = false
+	}
 	s.sharedCache = s.Apptainer != "" && !ref.IsLocal() && !s.StagedOnly
 	if !s.parallel {
 		return
@@ -88,6 +92,12 @@ func (p Opener) SharesFile(path string) bool {
 
 // IsOnAllNodes reports whether a file is on a shared file system or in the home directory.
 func IsOnAllNodes(path string) bool { return IsInHome(path) || sharedfs.Contains(path) }
+
+// isNodesOwnCopy reports whether a file is where sbcast usually puts it. Nodes whose copies differ in their times would wait for each other.
+func isNodesOwnCopy(path string) bool {
+	temporary := []string{"/tmp", "/var/tmp", "/dev/shm", filepath.Clean(os.TempDir()), os.Getenv("SLURM_TMPDIR")}
+	return slices.Contains(temporary, filepath.Dir(path)) && !IsOnAllNodes(path)
+}
 
 // IsInHome reports whether a path leads into the home directory. It ignores HOME=/, which is common for accounts without a home.
 func IsInHome(path string) bool {
