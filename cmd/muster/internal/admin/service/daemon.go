@@ -66,6 +66,7 @@ func New(o Options) (*Daemon, error) {
 		return nil, err
 	}
 	d.registries.Store(r)
+	d.snapshot.Store(&published{config: o.Config})
 	options, err := d.agentOptions()
 	if err != nil {
 		return nil, err
@@ -80,7 +81,6 @@ func New(o Options) (*Daemon, error) {
 	if err := d.publish(o.Config); err != nil { // a full disk must not keep the agent from serving running jobs
 		slog.Error("hooks and steps will read the configuration file themselves", "cause", err)
 		config.Unpublish(o.Config)
-		d.snapshot.Store(&published{config: o.Config})
 	}
 	return d, nil
 }
