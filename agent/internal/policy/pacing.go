@@ -52,11 +52,11 @@ func Lead(run ztoc.Range, seeds, window int) ztoc.Range {
 	return ztoc.Range{Start: run.Start, End: max(run.Start, run.End-runOverlap)}
 }
 
-// IsAhead reports whether a seed should wait before it requests a position in the startup working set. Shares are dealt by offset, so
-// one seed may have all of the beginning. The others stay within a second's data of what has arrived, during the first seconds only.
-func IsAhead(position, received int64, elapsed time.Duration) bool {
+// IsAhead reports whether a seed should wait before it requests what a program reads lead bytes after the first missing range. Shares are
+// dealt by offset, so one seed may have all of the beginning. The others stay within half a second's data, during the first seconds only.
+func IsAhead(lead, received int64, elapsed time.Duration) bool {
 	perSecond := float64(received) / max(elapsed, time.Millisecond).Seconds()
-	return elapsed < orderedStart && position > received+max(planner.DefaultRun, int64(perSecond))
+	return elapsed < orderedStart && lead > max(planner.DefaultRun, int64(perSecond))/2
 }
 
 // StartupWait is how long a seed leaves the links to the others after its own share of the startup working set. Their

@@ -106,7 +106,7 @@ func (r *resolvedImage) orderStartup(img origin.Image, encoded []byte) {
 	listed := map[planner.Run]bool{}
 	for _, used := range profile.Beginning().Ranges {
 		z := indexes[used.Layer]
-		if z == nil {
+		if z == nil || !plan.IsLayer(plan.Number(z.Blob)) {
 			continue
 		}
 		lo, hi := z.SpansOf(ztoc.Range{Start: used.Start, End: used.End})
