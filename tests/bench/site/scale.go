@@ -57,7 +57,7 @@ func buildSynthetic(dir string, files int) error {
 
 // prolog runs the agent's BenchmarkProlog, since no lab has 10,000 nodes.
 func (s *site) prolog() error {
-	out, err := exec.CommandContext(s.ctx, "go", "test", "-run=^$", "-bench=^BenchmarkProlog$", "./agent").CombinedOutput()
+	out, err := exec.CommandContext(s.ctx, "go", "test", "-run=^$", "-bench=^BenchmarkProlog$", "./agent/internal/swarm").CombinedOutput()
 	found := regexp.MustCompile(`(\d+) ns/op`).FindSubmatch(out)
 	if err != nil || found == nil {
 		return fmt.Errorf("BenchmarkProlog (%v): %s", err, out)
