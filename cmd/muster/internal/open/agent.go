@@ -25,6 +25,9 @@ import (
 // it, because it would still use those that are attached to the image.
 func (p Opener) UsesAgent() bool { return p.Config.Run.Share && p.Config.Index.Use && p.hasAgent() }
 
+// HasSeeds reports whether the agent may reach registries that this node cannot.
+func (p Opener) HasSeeds() bool { return p.UsesAgent() && len(p.Config.Cluster.Seeds) > 0 }
+
 func (p Opener) hasAgent() bool {
 	_, err := os.Stat(p.Config.Agent.Socket)
 	return err == nil
@@ -62,6 +65,9 @@ func (p Opener) openWhole(ctx context.Context, name string, ref origin.Reference
 		copied, leave, agentErr = s.copyFromAgent(ctx, !needsLayers)
 		o.LastDigest = cmp.Or(copied, o.LastDigest) // so that the manifest is not downloaded again
 		p.Confirmed = p.Confirmed && copied == ""   // the agent has confirmed the tag, perhaps through a seed
+		if copied != "" && p.HasSeeds() {           // it would warn of an outage
+			o.Log = debugOnly(o.Log)
+		}
 		slog.Debug("copying the layers from the node's agent", "image", ref, "error", agentErr)
 	}
 	if sitepolicy.IsRefusal(agentErr) && !o.ForIndex {

@@ -42,10 +42,9 @@ func (c *call) pull(ctx context.Context) error {
 	if c.Verb == "build" { // it caches layers, but no SIF
 		s.Entry.Cache = c.openCache()
 	} else {
-		s, err = c.lookUp(ctx, c.openCache())
+		s, err = c.lookUpForPull(ctx)
 	}
-	hasSeeds := c.opener.UsesAgent() && len(c.opener.Config.Cluster.Seeds) > 0
-	seedMayReach := hasSeeds && isDocker(s.URI) && origin.Unavailable(err)
+	seedMayReach := c.opener.HasSeeds() && isDocker(s.URI) && origin.Unavailable(err)
 	if err != nil && !seedMayReach {
 		return err
 	}
@@ -59,6 +58,20 @@ func (c *call) pull(ctx context.Context) error {
 	}
 	explain("%s is written to %s", s.URI, file)
 	return errPulled
+}
+
+// lookUpForPull gives up early if this node has no route to the registry, and a seed may have one.
+func (c *call) lookUpForPull(ctx context.Context) (source, error) {
+	if c.opener.HasSeeds() {
+		brief, cancel := origin.FailFast(ctx)
+		defer cancel()
+		var seen connections
+		s, err := c.lookUp(seen.trace(brief), c.openCache())
+		if !origin.Unavailable(err) || !seen.connected.Load() {
+			return s, err
+		}
+	}
+	return c.lookUp(ctx, c.openCache())
 }
 
 func (c *call) copyFromCache(ctx context.Context, s source, file string) error {
