@@ -97,8 +97,7 @@ func (sw *Swarm) leaveRoomForUsers() {
 	sw.Go(func() {
 		defer sw.shrinking.Store(false)
 		for _, j := range sw.yielding(resolve.Request{}) {
-			isForgotten := j.Request().Within != "" || time.Since(j.request.lastAsked()) > namedGrace
-			if !isForgotten || excess <= 0 {
+			if j.request.wasAskedOutsideJobs() || excess <= 0 {
 				continue
 			}
 			hasEnded := sw.reclaim([]*Job{j}, "the shared disk")

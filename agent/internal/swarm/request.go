@@ -25,6 +25,7 @@ type request struct {
 	current resolve.Request
 	owner   jobOwner
 	asked   time.Time         // of the latest request that has an owner
+	outside time.Time         // of the latest one from outside any job
 	within  []string          // the latest values of Request.Within: the tasks of an array repeat each other's stage
 	callers []procuse.Process // local processes that have asked for a job that may give way
 }
@@ -83,6 +84,9 @@ func (r *request) own(owner jobOwner, q resolve.Request) {
 		}
 	}
 	r.asked = time.Now()
+	if q.Within == "" {
+		r.outside = r.asked
+	}
 	r.current.Within, r.current.StagedOn = cmp.Or(q.Within, r.current.Within), q.StagedOn
 	if q.Within != "" && !slices.Contains(r.within, q.Within) {
 		r.within = append(r.within[max(0, len(r.within)+1-maxWithin):], q.Within)
@@ -103,6 +107,13 @@ func (r *request) askingJobs() []string {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	return slices.Clone(r.within)
+}
+
+// wasAskedOutsideJobs reports whether that has happened within namedGrace.
+func (r *request) wasAskedOutsideJobs() bool {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return time.Since(r.outside) < namedGrace
 }
 
 func (r *request) getOwner() jobOwner {
