@@ -9,8 +9,10 @@ import (
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/internal/index/layerindex"
+	"github.com/muster-hpc/muster/agent/internal/swarm/authz"
 	"github.com/muster-hpc/muster/agent/internal/swarm/cluster"
 	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/internal/outage"
 	"github.com/muster-hpc/muster/planner"
 	"github.com/muster-hpc/muster/ztoc"
@@ -41,6 +43,24 @@ func (r *Resolver) RecordUse(q Request, p *Plan, img origin.Image) {
 		}
 	}
 	r.lastUse(q).Record(img.Digest)
+	r.keepWithImage(q, p, img)
+}
+
+// keepWithImage adds what a start needs during an outage to the image's record. Otherwise it would expire, even if the image is pinned.
+func (r *Resolver) keepWithImage(q Request, p *Plan, img origin.Image) {
+	record, err := r.Image.Store.Image(img.Digest.Hex())
+	if err != nil {
+		return
+	}
+	needed := []store.File{{Kind: store.KindRef, Key: r.lastUse(q).Key}}
+	for _, n := range p.Layers {
+		needed = append(needed, authz.ProvenanceFile(p.Spec.Blobs[n].BlobRef))
+	}
+	missing := slices.DeleteFunc(needed, func(f store.File) bool { return slices.Contains(record.Files, f) })
+	if len(missing) > 0 {
+		record.Files = append(record.Files, missing...)
+		_ = r.Image.Store.PutImage(record) // the next job tries again
+	}
 }
 
 // ReplacedBy returns the version that this node last gave the user, if the user has begun to use another one later. Otherwise it returns "".
