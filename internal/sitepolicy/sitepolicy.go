@@ -6,6 +6,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -72,6 +73,26 @@ func (q Question) Ask(ctx context.Context, command string) (reason string) {
 		return fmt.Sprintf("%s did not answer within %v", command, Timeout)
 	}
 	return cmp.Or(output.lastLine(), err.Error())
+}
+
+// Check returns an error if the command or its interpreter is missing. It does not run them.
+func Check(command string) error {
+	path, err := exec.LookPath(command)
+	if err != nil {
+		return err
+	}
+	f, err := os.Open(path)
+	if err != nil {
+		return nil // a binary need not be readable
+	}
+	defer f.Close()
+	head, _ := io.ReadAll(io.LimitReader(f, 256)) // as much as the kernel reads
+	line, isScript := strings.CutPrefix(string(head), "#!")
+	words := strings.FieldsFunc(line, func(c rune) bool { return c == ' ' || c == '\t' || c == '\n' }) // the kernel keeps a CR
+	if isScript && len(words) > 0 {
+		_, err = exec.LookPath(words[0])
+	}
+	return err
 }
 
 // withoutDotDot keeps a path from beginning with a directory that its file is not in.

@@ -117,10 +117,10 @@ func (c *call) approveUnchanged(ctx context.Context, args []string) ([]string, e
 	return args, c.opener.Approve(ctx, launch.Current().Job, sitepolicy.Question{Name: name, UID: uint32(os.Geteuid())})
 }
 
-// isMountedImage reports whether a path, such as MUSTER_ROOTFS, is the root of an image that muster has approved and mounted.
+// isMountedImage reports whether a path, such as MUSTER_ROOTFS, is the root of an image that the agent has approved and mounted.
 func isMountedImage(path string) bool {
-	_, err := lazyfs.Mounted(hostpath.Real(path))
-	return err == nil
+	mount, err := lazyfs.Mounted(hostpath.Real(path))
+	return err == nil && mount.User == 0
 }
 
 // sourceOfSIF returns the image that the wrapper has converted to a file in Apptainer's cache. APPTAINER_CONTAINER leads to such a file.

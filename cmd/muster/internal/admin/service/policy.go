@@ -3,7 +3,6 @@ package service
 import (
 	"context"
 	"fmt"
-	"os/exec"
 	"path"
 	"slices"
 
@@ -40,7 +39,7 @@ func (d *Daemon) checkPolicy() error {
 	if cfg.Policy.Command == "" {
 		return nil
 	}
-	if _, err := exec.LookPath(cfg.Policy.Command); err != nil {
+	if err := sitepolicy.Check(cfg.Policy.Command); err != nil {
 		return fmt.Errorf("policy.command cannot run, so all images are refused: %v; install it with mode 755", err)
 	}
 	return nil
