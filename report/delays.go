@@ -176,6 +176,8 @@ func (e explainer) resolving(seconds float64) Delay {
 	switch {
 	case measured(retried.Record).FailedAt.Seconds() >= enough*seconds:
 		return Delay{Kind: CauseOrigin, Cause: fmt.Sprintf("attempts failed (%.300s)", retried.failure.Text), Remedy: e.slowOriginRemedy()}
+	case slices.ContainsFunc(e.run, func(v *visit) bool { return v.State.Offline }):
+		return Delay{Kind: CauseOrigin, Cause: "the registry was unavailable, so a cached version was started", Remedy: slowSourceRemedy(source)}
 	case e.most(func(v *visit) float64 { return measured(v.Record).Resolving.Seconds() }) < enough*seconds:
 		return e.unexplained("while node %s waited for the image to be resolved")
 	case isFile(e.r.Image):

@@ -53,7 +53,7 @@ func (j *Job) addWaits(r *control.Record) {
 	isUnfinished := s.Phase != control.PhaseDone
 	switch {
 	case q.OwnCopy != "" && s.Phase == control.PhaseFailed && s.Code == control.CodeUnreachable:
-		s.Fallback = "the start fell back on the user's cached copy: " + s.Error
+		s.Offline, s.Fallback = true, "the start fell back on the user's cached copy: "+s.Error
 	case isUnfinished && j.ranOwnCopy.Load():
 		s.Fallback = "the user's cached copy was started, without waiting for the agent's download"
 	default:

@@ -79,6 +79,9 @@ func (p Opener) openWhole(ctx context.Context, name string, ref origin.Reference
 		record.observe(&o)
 	}
 	img, err := p.fromOwnSources(ctx, name, ref, o, false)
+	if origin.Unavailable(err) && p.isLike(agentErr, origin.ErrNotFound) { // a seed has reached the registry
+		err = agentErr
+	}
 	if err != nil {
 		if leave != nil {
 			leave()

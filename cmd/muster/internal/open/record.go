@@ -51,21 +51,26 @@ func (p Opener) record(s *soloRecord, l launch.Launch, img *image.Image, direct 
 		s.failed(err)
 	case err != nil || !direct:
 	case isSingle || img.Fallback != "":
-		s.record.State.Fallback = img.Fallback
+		s.record.State.Fallback, s.record.State.Offline = img.Fallback, img.Offline
 		s.opened(img)
 	}
 }
 
 // RecordWaited records the waits of a task that goes on without opening the image. Parallel launches are left out, because each of
 // their ranks would write to the home directory.
-func RecordWaited(name string, waited launch.Waited) {
+func RecordWaited(name string, waited launch.Waited, outcome error) {
 	ref, err := parse(name)
 	if err != nil || waited.Total() < slowStart || launch.IsParallel() {
 		return
 	}
-	if l := launch.Current(); l.Job != "" {
-		l.Waited = waited
-		newSoloRecord(l, ref.String()).endStart(control.StartWait{}, "")
+	l := launch.Current()
+	l.Waited = waited
+	switch record := newSoloRecord(l, ref.String()); {
+	case l.Job == "":
+	case origin.Unavailable(outcome):
+		record.failed(outcome)
+	default:
+		record.endStart(control.StartWait{}, "")
 	}
 }
 

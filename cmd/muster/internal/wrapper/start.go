@@ -79,7 +79,7 @@ func (c *call) isInStore() bool {
 func (c *call) startOffline(ctx context.Context, s source, cache apptainer.Cache) error {
 	last := cache.Last(s.URI)
 	if !c.isCached(last) {
-		if c.opener.UsesAgent() {
+		if c.opener.UsesAgent() && c.checkMountable() == nil {
 			return c.startFromPeers(ctx, s, cache)
 		}
 		return errors.New("the image is not cached")

@@ -81,8 +81,8 @@ func wrap(link string, args []string, version string) int {
 	if os.Getenv(SwitchVariable) != "off" {
 		args = c.withSharedDirs(context.Background(), args)
 		err := c.accelerate(context.Background(), args)
+		c.recordWaited(err)
 		if errors.Is(err, errPulled) {
-			c.recordWaited()
 			return 0
 		}
 		if status, ok := errors.AsType[exitStatus](err); ok {
@@ -107,14 +107,14 @@ func (c *call) takeWaited() (w launch.Waited) {
 	return w
 }
 
-func (c *call) recordWaited() {
+func (c *call) recordWaited(outcome error) {
 	if c.waited.Total() > 0 {
-		open.RecordWaited(c.ImageArg(), c.takeWaited())
+		open.RecordWaited(c.ImageArg(), c.takeWaited(), outcome)
 	}
 }
 
 func (c *call) execReal(args []string) error {
-	c.recordWaited()
+	c.recordWaited(nil)
 	return runtime.Exec(c.program, append([]string{c.name}, args...), c.env)
 }
 
