@@ -6,6 +6,7 @@ import (
 	"io"
 	"slices"
 	"sync"
+	"sync/atomic"
 
 	"github.com/muster-hpc/muster/agent/fetch"
 	"github.com/muster-hpc/muster/agent/origin"
@@ -42,6 +43,7 @@ type localFirst struct {
 	before   func(context.Context, ztoc.Digest, ztoc.Range) // Opener.BeforeFetch; may be nil
 	home     userindex.Dir                                  // keeps manifests for the user's other nodes; may be empty
 	rejected *sync.Map                                      // the set of digests for which the caches are bypassed
+	resolved *atomic.Pointer[origin.Image]                  // set by Resolve if there is a home
 }
 
 // PreferCached wraps repo so that blobs and manifests are read from the user's caches where possible. The wrapper cannot push.
@@ -51,6 +53,7 @@ func (p Opener) PreferCached(repo origin.Repository) origin.Repository {
 		return repo
 	}
 	l := localFirst{Repository: repo, caches: sync.OnceValue(p.caches), store: p.NodeCache, before: p.BeforeFetch, rejected: new(sync.Map)}
+	l.resolved = new(atomic.Pointer[origin.Image])
 	if p.Apptainer == "" && !p.Discard { // the wrapper has its records in Apptainer's cache
 		l.home = userindex.Home()
 	}

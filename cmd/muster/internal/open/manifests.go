@@ -27,7 +27,34 @@ func (l localFirst) Manifest(ctx context.Context, target string) (origin.Manifes
 	if m, ok := l.cachedManifest(ctx, ztoc.Digest(target), nil); ok {
 		return m, nil
 	}
+	if d, err := ztoc.ParseDigest(target); err == nil && l.resolved.Load() != nil && jobswarm.InArray() {
+		return l.attachedManifest(ctx, d)
+	}
 	return l.Repository.Manifest(ctx, target)
+}
+
+// attachedManifest downloads the manifest of an image's index once for all tasks of an array.
+func (l localFirst) attachedManifest(ctx context.Context, d ztoc.Digest) (origin.Manifest, error) {
+	entry, resume := store.Key("manifest "+string(d)), origin.SuspendTimeout(ctx)
+	obtain := sync.OnceValues(func() (origin.Manifest, error) {
+		resume()
+		if m, ok := l.cachedManifest(ctx, d, l.keptManifests(ctx, entry)); ok {
+			return m, nil
+		}
+		m, err := l.Repository.Manifest(ctx, string(d))
+		if err == nil {
+			l.keep(ctx, *l.resolved.Load(), entry, [][]byte{m.Body})
+		}
+		return m, err
+	})
+	jobswarm.OnceInArray(ctx, entry, func() { _, _ = obtain() })
+	return obtain()
+}
+
+// keep ignores a failure, after which the next node downloads the manifests again.
+func (l localFirst) keep(ctx context.Context, img origin.Image, entry string, manifests [][]byte) {
+	content, _ := json.Marshal(manifests) // only bytes
+	lifecycle.WaitBriefly(func() { _ = l.home.For(img).Put(ctx, entry, content) })
 }
 
 // cachedManifest looks for a manifest among some documents and in the user's caches.
@@ -66,10 +93,9 @@ func (l localFirst) resolveAndKeep(ctx context.Context, platform, entry string) 
 		return img, err
 	}
 	if all := manifestsOf(img); !slices.EqualFunc(all, kept, slices.Equal) {
-		content, _ := json.Marshal(all) // only bytes
-		// After a failure, the next node downloads them again.
-		lifecycle.WaitBriefly(func() { _ = l.home.For(img).Put(ctx, entry, content) })
+		l.keep(ctx, img, entry, all)
 	}
+	l.resolved.Store(&img)
 	return img, nil
 }
 

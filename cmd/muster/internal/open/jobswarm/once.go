@@ -36,6 +36,9 @@ func Once(ctx context.Context, job, subject string, patience time.Duration, ask 
 	return answer
 }
 
+// InArray reports whether this process belongs to a Slurm job array.
+func InArray() bool { return os.Getenv("SLURM_ARRAY_JOB_ID") != "" }
+
 // OnceInArray lets the first task of a Slurm job array call fetch, while the others wait for it as for a peer. They call fetch only
 // if that takes too long.
 func OnceInArray(ctx context.Context, subject string, fetch func()) {
