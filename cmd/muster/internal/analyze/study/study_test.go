@@ -31,7 +31,7 @@ func TestResultsOfAnotherRegistryAreRefused(t *testing.T) {
 	var events strings.Builder
 	_ = costmodel.WriteEvents(&events, []costmodel.Event{{
 		Run: "r", Experiment: "e", Strategy: "podman", Image: "127.0.0.1:1/a:9000-bytes-1-layers", Content: costmodel.ContentApp,
-		TotalBytes: 9000, NewBytes: 9000, Layers: 1, ClusterNodes: 1, InstanceType: "x", Node: "n1", Pull: 1,
+		TotalBytes: 9e6, NewBytes: 9e6, Layers: 1, ClusterNodes: 1, InstanceType: "x", Node: "n1", Pull: 1,
 	}})
 	write("events.csv", events.String())
 	for uri, accepted := range map[string]bool{"127.0.0.1:1/a": true, "127.0.0.1:2/a": false} {
