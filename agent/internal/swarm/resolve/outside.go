@@ -198,7 +198,9 @@ func (x *Resolution) resolveOrDelegate(ctx context.Context, q Request) (result, 
 		}
 	}
 	res, local := r.resolve(ctx, q, x.OriginWait) // the job's nodes may have the image
-	if r.isOutage(local) {
+	// A command that can reach the registry downloads the layers itself. This agent would wait for a seed.
+	callerCanPull := q.Leased && !cached && local == nil && !res.offline
+	if r.isOutage(local) || callerCanPull {
 		return res, err
 	}
 	return res, local

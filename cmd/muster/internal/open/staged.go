@@ -96,7 +96,12 @@ func IsOnAllNodes(path string) bool { return IsInHome(path) || sharedfs.Contains
 // isNodesOwnCopy reports whether a file is where sbcast usually puts it. Nodes whose copies differ in their times would wait for each other.
 func isNodesOwnCopy(path string) bool {
 	temporary := []string{"/tmp", "/var/tmp", "/dev/shm", filepath.Clean(os.TempDir()), os.Getenv("SLURM_TMPDIR")}
-	return slices.Contains(temporary, filepath.Dir(path)) && !IsOnAllNodes(path)
+	dir := filepath.Dir(path)
+	for dir != filepath.Dir(dir) && slices.Contains([]string{os.Getenv("USER"), os.Getenv("SLURM_JOB_ID")}, filepath.Base(dir)) {
+		dir = filepath.Dir(dir)
+	}
+	isTemporary := slices.Contains(temporary, dir) || slices.Contains(temporary, filepath.Dir(path))
+	return isTemporary && !IsOnAllNodes(path)
 }
 
 // IsInHome reports whether a path leads into the home directory. It ignores HOME=/, which is common for accounts without a home.
