@@ -62,6 +62,8 @@ type Options struct {
 	CheckPolicy func() error
 	// Approve, if not nil, can refuse a user's image. The node that resolves it for a job calls Approve before any layer is fetched.
 	Approve func(ctx context.Context, img origin.Image, uid uint32) error
+	// JobRuns, if not nil, asks the scheduler about a job that has no process on this node, before its stage gives way.
+	JobRuns func(ctx context.Context, name string) bool
 	// MayStageOn, if not nil, can refuse an ordinary user's request to stage an image on other nodes.
 	MayStageOn func(ctx context.Context, uid uint32, nodes []string) error
 	// OwnerCredentials, if not nil, returns a user's credentials for an image of a job that the previous agent left without any.
@@ -157,7 +159,7 @@ func newSwarm(o Options, blobs peer.Source) (*swarm.Swarm, error) {
 	return swarm.New(swarm.Options{
 		Name: o.Name, Store: o.Store, Repository: o.Repository, Images: o.Images, Admins: o.Admins,
 		Network: o.Network, Listen: o.Listen, Port: o.Port, Data: o.Data, Peer: o.Peer, Serve: o.Serve,
-		Approve: o.Approve, MayStageOn: o.MayStageOn, Seed: o.Seed, Scheduler: o.Scheduler, Group: o.Group,
+		Approve: o.Approve, MayStageOn: o.MayStageOn, JobRuns: o.JobRuns, Seed: o.Seed, Scheduler: o.Scheduler, Group: o.Group,
 		SpanSize: o.SpanSize, NoIndex: o.NoIndex, Push: o.Push, Trust: indexer.Trust(o.Trust), Tool: o.Tool,
 		IndexLocation: o.IndexLocation,
 		PrestageRoom:  func(bytes int64) error { return containerd.MakeRoom(o.Store, o.DiskLimit, bytes) },

@@ -63,7 +63,7 @@ func (sw *Swarm) CanFreeSpace() bool {
 func (sw *Swarm) reclaim(candidates []*Job, forWhom string) bool {
 	for _, j := range candidates {
 		asked := j.request.lastAsked()
-		if j.isNeededHere() || j.isNeededByStarter() {
+		if j.isNeededHere() || j.isNeededByStarter() || j.isBetweenSteps() {
 			continue
 		}
 		sw.mu.Lock() // a request that has been merged into the job must not lose it
@@ -138,6 +138,12 @@ func (j *Job) isNeededHere() bool {
 func (sw *Swarm) isRunning(name string, uid uint32) bool {
 	isOfHook := func(j *Job) bool { return j.Owned() && j.Request().Here }
 	return name != "" && (sw.Tasks.Running(name) || slices.ContainsFunc(sw.JobsOf(name, int64(uid)), isOfHook))
+}
+
+// isBetweenSteps asks the scheduler about the job that has staged the image.
+func (j *Job) isBetweenSteps() bool {
+	runs, within := j.swarm.o.JobRuns, j.Request().Within
+	return runs != nil && within != "" && runs(j.ctx, within)
 }
 
 // isNeededByStarter asks the node that has started the job: between two steps, a scheduler's job has no process on its other nodes.

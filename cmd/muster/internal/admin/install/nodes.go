@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"strings"
 	"time"
 
@@ -37,6 +38,19 @@ func JobNodes(ctx context.Context, uid uint32) (map[string]bool, error) {
 		}
 	}
 	return nodes, nil
+}
+
+// JobRuns reports whether Slurm says at once that a job is running or suspended. The name is as the hooks give it.
+func JobRuns(ctx context.Context, name string) bool {
+	id, isSlurm := strings.CutPrefix(name, "slurm-")
+	slurm := findSlurmFiles("", "")
+	if !isSlurm || !exists(slurm.Conf) {
+		return false
+	}
+	ctx, cancel := context.WithTimeout(ctx, 2*time.Second) // another job is waiting
+	defer cancel()
+	ids, _ := slurm.Run(ctx, "squeue", "--all", "--noheader", "--states=running,suspended", "--format=%A", "--jobs="+id)
+	return slices.Contains(strings.Fields(ids), id)
 }
 
 // PowerStates returns Slurm's nodes, by whether it keeps them powered up. Both lists are empty without Slurm.

@@ -57,6 +57,7 @@ func (d *Daemon) agentOptions() (agent.Options, error) {
 
 		CheckPolicy: d.checkPolicy,
 		Approve:     d.approve,
+		JobRuns:     d.o.JobRuns,
 		MayStageOn:  d.mayStageOn,
 
 		Seed:      func(node string) bool { return IsSeed(cfg, node) },
