@@ -119,7 +119,9 @@ func serveOwnCopy(ctx context.Context, j *Job, send func(control.LeaseEvent) err
 	if err != nil {
 		return err
 	}
-	if err := j.authorize(ctx); err != nil {
+	brief, cancel := j.swarm.Node.WithGrace(ctx, j.swarm.o.Ask) // the check would wait out an outage, which the caller need not
+	defer cancel()
+	if err := j.authorize(brief); err != nil {
 		return err
 	}
 	leased := &control.LeasedImage{UseOwnCopy: true, Offline: j.Plan().Offline}
