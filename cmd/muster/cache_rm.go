@@ -85,6 +85,13 @@ func (a *app) removeOnNodes(ctx context.Context, images, nodes []string, everywh
 		}
 		byOutcome[outcome] = append(byOutcome[outcome], r.Host)
 	}
+	asked := map[string]bool{}
+	for _, r := range results {
+		asked[r.Host] = true
+	}
+	if unknown := slices.DeleteFunc(on, func(node string) bool { return asked[node] }); len(unknown) > 0 && len(nodes) == 0 {
+		fmt.Fprintf(a.err, "muster: no agent is known on Slurm's nodes %s; if they have one, repeat this with --hosts\n", hostlist.Fold(unknown))
+	}
 	err = a.result(results, func(w io.Writer) {
 		for _, outcome := range slices.Sorted(maps.Keys(byOutcome)) {
 			fmt.Fprintf(w, "%s: %s\n", outcome, hostlist.Fold(byOutcome[outcome]))
