@@ -1,13 +1,16 @@
 package agent_test
 
 import (
+	"context"
 	"errors"
 	"io/fs"
 	"maps"
 	"os"
 	"os/exec"
 	"path/filepath"
+	"slices"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -17,7 +20,7 @@ import (
 )
 
 // mountingNode starts an agent that mounts images. Exit code 7 stands for a full cache.
-func (w *world) mountingNode(quota int64, idle time.Duration) *node {
+func (w *world) mountingNode(quota int64, idle time.Duration, changes ...func(*agent.Options)) *node {
 	st, err := store.Open(filepath.Join(w.dir, "n0", "store"), store.Options{Quota: quota})
 	if err != nil {
 		w.t.Fatal(err)
@@ -25,6 +28,9 @@ func (w *world) mountingNode(quota int64, idle time.Duration) *node {
 	w.t.Cleanup(func() { st.Close() })
 	return w.start("n0", func(o *agent.Options) {
 		o.Store, o.Mounts, o.Spare, o.MountConf.Quota = st, filepath.Join(w.dir, "mounts"), idle, quota
+		for _, change := range changes {
+			change(o)
+		}
 		o.ExitCode = func(err error) int {
 			if errors.Is(err, store.ErrNoSpace) {
 				return 7
@@ -199,6 +205,24 @@ func TestMountOutsideJobsGivesWay(t *testing.T) {
 			t.Errorf("beside a mount of job %q: code %d: %s", job, next.Code, next.Error)
 		}
 		w.unstage(n, "slurm-2")
+	}
+}
+
+func TestStageIsKeptWhileTheSchedulerRunsItsJob(t *testing.T) {
+	w, other := newWorld(t, 4<<20), newWorld(t, 1<<20, 4<<20)
+	var runs atomic.Bool
+	n := w.mountingNode(w.size+other.size-1<<20, 0, func(o *agent.Options) {
+		o.JobRuns = func(_ context.Context, _ uint32, names []string) bool {
+			return runs.Load() && slices.Contains(names, "slurm-900")
+		}
+	})
+	w.stage(n, 1, func(q *control.StageRequest) { q.Within, q.NoMount = "slurm-900", false })
+	for _, running := range []bool{true, false} {
+		runs.Store(running)
+		if next := w.mountAs(n, "next", other.image); (next.Code == 7) != running {
+			t.Errorf("running: %v; the next job: %q", running, next.Error)
+		}
+		w.unstage(n, "next")
 	}
 }
 

@@ -31,7 +31,7 @@ var neededRPC = peer.Question[string, bool]{Name: "Needed"}
 // mayYield reports whether a job with this owner and request, last asked for so long ago, may give way to the request next.
 func mayYield(owner jobOwner, q resolve.Request, age time.Duration, next resolve.Request) bool {
 	switch {
-	case next.Job == prestageJob || next.Delegation != "": // no job on this node is waiting
+	case isForLater(next):
 		return owner == ownedByUser && q.Within != ""
 	case owner == ownedByStep:
 		return q.UID == next.UID && (q.Job == next.Job || q.Job == next.Within)
@@ -44,9 +44,15 @@ func mayYield(owner jobOwner, q resolve.Request, age time.Duration, next resolve
 	return false
 }
 
+// isForLater reports whether no job on this node is waiting for a request.
+func isForLater(q resolve.Request) bool { return q.Job == prestageJob || q.Delegation != "" }
+
 // yielding lists the jobs that may give way to a request, the least recently requested first.
 func (sw *Swarm) yielding(next resolve.Request) []*Job {
 	jobs := slices.DeleteFunc(sw.Jobs(), func(j *Job) bool {
+		if isForLater(next) && j.request.wasAskedOutsideJobs() {
+			return true
+		}
 		age := time.Since(j.request.lastAsked())
 		return j.ID == next.ID() || !j.Progress.State().Done() || !mayYield(j.request.getOwner(), j.Request(), age, next)
 	})
@@ -140,10 +146,10 @@ func (sw *Swarm) isRunning(name string, uid uint32) bool {
 	return name != "" && (sw.Tasks.Running(name) || slices.ContainsFunc(sw.JobsOf(name, int64(uid)), isOfHook))
 }
 
-// isBetweenSteps asks the scheduler about the job that has staged the image.
+// isBetweenSteps asks the scheduler about the jobs that have staged the image.
 func (j *Job) isBetweenSteps() bool {
-	runs, within := j.swarm.o.JobRuns, j.Request().Within
-	return runs != nil && within != "" && runs(j.ctx, within)
+	runs, within := j.swarm.o.JobRuns, j.request.askingJobs()
+	return runs != nil && len(within) > 0 && runs(j.ctx, j.Request().UID, within)
 }
 
 // isNeededByStarter asks the node that has started the job: between two steps, a scheduler's job has no process on its other nodes.

@@ -40,17 +40,16 @@ func JobNodes(ctx context.Context, uid uint32) (map[string]bool, error) {
 	return nodes, nil
 }
 
-// JobRuns reports whether Slurm says at once that a job is running or suspended. The name is as the hooks give it.
-func JobRuns(ctx context.Context, name string) bool {
-	id, isSlurm := strings.CutPrefix(name, "slurm-")
+// JobRuns reports whether Slurm says at once that one of a user's jobs is running or suspended. The names are as the hooks give them.
+func JobRuns(ctx context.Context, uid uint32, names []string) bool {
 	slurm := findSlurmFiles("", "")
-	if !isSlurm || !exists(slurm.Conf) {
+	if !exists(slurm.Conf) {
 		return false
 	}
 	ctx, cancel := context.WithTimeout(ctx, 2*time.Second) // another job is waiting
 	defer cancel()
-	ids, _ := slurm.Run(ctx, "squeue", "--all", "--noheader", "--states=running,suspended", "--format=%A", "--jobs="+id)
-	return slices.Contains(strings.Fields(ids), id)
+	ids, _ := slurm.Run(ctx, "squeue", "--all", "--noheader", "--states=running,suspended", "--format=%A", fmt.Sprint("--user=", uid))
+	return slices.ContainsFunc(strings.Fields(ids), func(id string) bool { return slices.Contains(names, "slurm-"+id) })
 }
 
 // PowerStates returns Slurm's nodes, by whether it keeps them powered up. Both lists are empty without Slurm.
