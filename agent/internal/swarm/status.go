@@ -33,7 +33,8 @@ func (j *Job) reached(r control.Ready) {
 	if q := j.Request(); !j.Progress.State().Done() && progress.Satisfies(r, q.Ready) {
 		j.swarm.Resolver.RecordUse(q, j.Session.Plan, *j.Image())
 	}
-	if isolation := j.swarm.Node.Isolation(); isolation != "" && j.Progress.Cached.Load() < j.Session.Plan.Size {
+	fetchesAlone := j.Progress.Cached.Load() < j.Session.Plan.Size && j.Progress.FromPeers.Load() == 0
+	if isolation := j.swarm.Node.Isolation(); isolation != "" && fetchesAlone {
 		j.Progress.Update(func(s *control.HostState) { s.Fallback = cmp.Or(s.Fallback, isolation) })
 	}
 	q, done := j.request.reach(r, j.Progress)

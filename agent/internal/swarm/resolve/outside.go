@@ -199,7 +199,8 @@ func (x *Resolution) resolveOrDelegate(ctx context.Context, q Request) (result, 
 	}
 	res, local := r.resolve(ctx, q, x.OriginWait) // the job's nodes may have the image
 	// A command that can reach the registry downloads the layers itself. This agent would wait for a seed.
-	callerCanPull := q.Leased && !cached && local == nil && !res.offline
+	spec, noSpec := planner.DecodeJobSpec(res.encoded)
+	callerCanPull := q.Leased && noSpec == nil && !res.offline && spec.Manifest != r.lastUse(q).Digest()
 	if r.isOutage(local) || callerCanPull {
 		return res, err
 	}
