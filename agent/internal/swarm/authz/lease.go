@@ -27,6 +27,7 @@ type Lease struct {
 func (z *Authorizer) Begin(h *blob.Handle, registry string) *Lease {
 	l := &Lease{z: z, blob: h, registry: registry}
 	l.register(l.prepare)
+	z.sources.restore(h.Ref)
 	return l
 }
 

@@ -63,6 +63,17 @@ func (p *provenance) of(b ztoc.BlobRef) []string {
 	return p.update(b, func(l []string) []string { return l })
 }
 
+// restore has the next save write a record again that was removed with its image.
+func (p *provenance) restore(b ztoc.BlobRef) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	list, _ := p.saved.Get(b)
+	_, isPending := p.unsaved[b]
+	if len(list) > 0 && !isPending && !p.cache.Store.Has(store.KindRef, provenanceKey(b)) {
+		p.unsaved[b] = list
+	}
+}
+
 func (p *provenance) save() {
 	p.mu.Lock()
 	defer p.mu.Unlock()
