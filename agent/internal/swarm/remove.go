@@ -69,6 +69,7 @@ func (sw *Swarm) handleRemove(_ context.Context, from string, names []string) (r
 	if !sw.Node.Scheduler(from) {
 		return r, fmt.Errorf("%w: node %s is not in cluster.schedulers", peer.ErrDenied, from)
 	}
+	sw.Resolver.ForgetApprovals()
 	images, err := sw.o.Store.Images()
 	if err != nil {
 		return r, err

@@ -14,11 +14,12 @@ const approvalTTL = time.Hour
 type approval struct {
 	job, image string
 	uid        uint32
+	removals   int64 // before it
 }
 
 // approve applies the site's policy, except to an image that containerd already has.
 func (r *Resolver) approve(ctx context.Context, q Request, img origin.Image) error {
-	isRepeated := q.Leased && r.approved.Has(approval{q.Job, pinned(img), q.UID})
+	isRepeated := q.Leased && r.approved.Has(approval{q.Job, pinned(img), q.UID, r.removals.Load()})
 	if r.Approve == nil || q.Pulled || isRepeated {
 		return nil
 	}
@@ -27,9 +28,12 @@ func (r *Resolver) approve(ctx context.Context, q Request, img origin.Image) err
 
 // noteApproved is called on each node that has a plan, whose resolver has applied the policy. Only a scheduler's names stand for one job.
 func (r *Resolver) noteApproved(q Request, img origin.Image) {
-	key := approval{q.Job, pinned(img), q.UID}
+	key := approval{q.Job, pinned(img), q.UID, r.removals.Load()}
 	isScheduled := strings.HasPrefix(q.Job, "slurm-") || strings.HasPrefix(q.Job, "flux-")
 	if q.Leased && isScheduled && !r.approved.Has(key) {
 		r.approved.Put(key, true, approvalTTL)
 	}
 }
+
+// ForgetApprovals is called when an administrator removes an image, which a requeued job must not fetch again unasked.
+func (r *Resolver) ForgetApprovals() { r.removals.Add(1) }

@@ -17,6 +17,7 @@ import (
 	"fmt"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/muster-hpc/muster/agent/fetch"
@@ -53,6 +54,7 @@ type Options struct {
 type Resolver struct {
 	Options
 	ctx         context.Context
+	removals    atomic.Int64           // see ForgetApprovals
 	unreachable memo.Map[string, bool] // by registry
 	arrays      memo.Flight[arrayRequest, string]
 	indexing    memo.Flight[ztoc.BlobRef, error] // see indexCached
