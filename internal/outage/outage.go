@@ -5,6 +5,7 @@ package outage
 import (
 	"fmt"
 	"io"
+	"slices"
 	"time"
 
 	"golang.org/x/sys/unix"
@@ -75,5 +76,20 @@ func (l LastUse) Since() time.Time {
 func (l LastUse) Record(manifest ztoc.Digest) {
 	if l.cache != nil && l.Digest() != manifest {
 		_ = l.cache.PutBytes(store.KindRef, l.Key, []byte(manifest))
+	}
+}
+
+// KeepWith adds the record, and other files that a start needs during an outage, to those of a cached image. Otherwise they would
+// expire, even if the image is pinned.
+func (l LastUse) KeepWith(manifest ztoc.Digest, others ...store.File) {
+	if l.cache == nil {
+		return
+	}
+	image, err := l.cache.Image(manifest.Hex())
+	needed := append([]store.File{{Kind: store.KindRef, Key: l.Key}}, others...)
+	missing := slices.DeleteFunc(needed, func(f store.File) bool { return slices.Contains(image.Files, f) })
+	if err == nil && len(missing) > 0 {
+		image.Files = append(image.Files, missing...)
+		_ = l.cache.PutImage(image) // the next start tries again
 	}
 }

@@ -43,24 +43,11 @@ func (r *Resolver) RecordUse(q Request, p *Plan, img origin.Image) {
 		}
 	}
 	r.lastUse(q).Record(img.Digest)
-	r.keepWithImage(q, p, img)
-}
-
-// keepWithImage adds what a start needs during an outage to the image's record. Otherwise it would expire, even if the image is pinned.
-func (r *Resolver) keepWithImage(q Request, p *Plan, img origin.Image) {
-	record, err := r.Image.Store.Image(img.Digest.Hex())
-	if err != nil {
-		return
-	}
-	needed := []store.File{{Kind: store.KindRef, Key: r.lastUse(q).Key}}
+	var provenance []store.File
 	for _, n := range p.Layers {
-		needed = append(needed, authz.ProvenanceFile(p.Spec.Blobs[n].BlobRef))
+		provenance = append(provenance, authz.ProvenanceFile(p.Spec.Blobs[n].BlobRef))
 	}
-	missing := slices.DeleteFunc(needed, func(f store.File) bool { return slices.Contains(record.Files, f) })
-	if len(missing) > 0 {
-		record.Files = append(record.Files, missing...)
-		_ = r.Image.Store.PutImage(record) // the next job tries again
-	}
+	r.lastUse(q).KeepWith(img.Digest, provenance...)
 }
 
 // ReplacedBy returns the version that this node last gave the user, if the user has begun to use another one later. Otherwise it returns "".

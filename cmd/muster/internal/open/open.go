@@ -127,6 +127,9 @@ func (p Opener) open(ctx context.Context, l *launch.Launch, name string, ref ori
 	if !img.Offline {
 		last.Record(img.Resolved.Digest)
 	}
+	if p.Apptainer == "" { // the wrapper removes its images from this cache
+		last.KeepWith(img.Resolved.Digest)
+	}
 	img.Fallback = s.fallback(img)
 	s.tell(img.Fallback)
 	return img, leave, nil
