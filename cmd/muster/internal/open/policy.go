@@ -9,6 +9,7 @@ import (
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
 	"github.com/muster-hpc/muster/cmd/muster/internal/open/jobswarm"
+	"github.com/muster-hpc/muster/internal/hostpath"
 	"github.com/muster-hpc/muster/internal/outage"
 	"github.com/muster-hpc/muster/internal/sitepolicy"
 )
@@ -21,7 +22,11 @@ func (p Opener) Approve(ctx context.Context, job string, q sitepolicy.Question) 
 	}
 	// A job's ID comes back after a requeue, and on another cluster with the same home directory.
 	run := launch.Environment(os.Environ()).Matching("SLURM_RESTART_COUNT", "SLURM_CLUSTER_NAME", "SLURM_JOB_START_TIME")
-	reason := jobswarm.Once(ctx, job, fmt.Sprintln(command, q, run), sitepolicy.Timeout, func() string { return q.Ask(ctx, command) })
+	subject := fmt.Sprintln(command, q, run)
+	if version, err := hostpath.VersionOf(q.Name); err == nil && q.Digest == "" && !version.IsDir() { // the job may replace a file
+		subject += version.OnAllNodes(hostpath.StepKey)
+	}
+	reason := jobswarm.Once(ctx, job, subject, sitepolicy.Timeout, func() string { return q.Ask(ctx, command) })
 	return q.Verdict(ctx, reason)
 }
 
