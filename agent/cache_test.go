@@ -212,7 +212,7 @@ func TestStageIsKeptWhileTheSchedulerRunsItsJob(t *testing.T) {
 	w, other := newWorld(t, 4<<20), newWorld(t, 1<<20, 4<<20)
 	var runs atomic.Bool
 	n := w.mountingNode(w.size+other.size-1<<20, 0, func(o *agent.Options) {
-		o.JobRuns = func(_ context.Context, _ uint32, names []string) bool {
+		o.JobRuns = func(_ context.Context, _ string, _ uint32, names []string) bool {
 			return runs.Load() && slices.Contains(names, "slurm-900")
 		}
 	})

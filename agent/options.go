@@ -63,7 +63,7 @@ type Options struct {
 	// Approve, if not nil, can refuse a user's image. The node that resolves it for a job calls Approve before any layer is fetched.
 	Approve func(ctx context.Context, img origin.Image, uid uint32) error
 	// JobRuns, if not nil, asks the scheduler whether any of some jobs is running, before their stage gives way.
-	JobRuns func(ctx context.Context, uid uint32, names []string) bool
+	JobRuns func(ctx context.Context, node string, uid uint32, names []string) bool
 	// MayStageOn, if not nil, can refuse an ordinary user's request to stage an image on other nodes.
 	MayStageOn func(ctx context.Context, uid uint32, nodes []string) error
 	// OwnerCredentials, if not nil, returns a user's credentials for an image of a job that the previous agent left without any.

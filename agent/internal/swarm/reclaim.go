@@ -149,7 +149,7 @@ func (sw *Swarm) isRunning(name string, uid uint32) bool {
 // isBetweenSteps asks the scheduler about the jobs that have staged the image.
 func (j *Job) isBetweenSteps() bool {
 	runs, within := j.swarm.o.JobRuns, j.request.askingJobs()
-	return runs != nil && len(within) > 0 && runs(j.ctx, j.Request().UID, within)
+	return runs != nil && len(within) > 0 && runs(j.ctx, j.swarm.o.Name, j.Request().UID, within)
 }
 
 // isNeededByStarter asks the node that has started the job: between two steps, a scheduler's job has no process on its other nodes.

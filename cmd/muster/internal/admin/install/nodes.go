@@ -40,16 +40,24 @@ func JobNodes(ctx context.Context, uid uint32) (map[string]bool, error) {
 	return nodes, nil
 }
 
-// JobRuns reports whether Slurm says at once that one of a user's jobs is running or suspended. The names are as the hooks give them.
-func JobRuns(ctx context.Context, uid uint32, names []string) bool {
+// JobRuns reports whether one of a user's Slurm jobs is running or suspended on a node. The names are as the hooks give them. If Slurm
+// does not answer at once, the job may be running.
+func JobRuns(ctx context.Context, node string, uid uint32, names []string) bool {
 	slurm := findSlurmFiles("", "")
-	if !exists(slurm.Conf) {
+	if !exists(slurm.Conf) || !slices.ContainsFunc(names, func(name string) bool { return strings.HasPrefix(name, "slurm-") }) {
 		return false
 	}
 	ctx, cancel := context.WithTimeout(ctx, 2*time.Second) // another job is waiting
 	defer cancel()
-	ids, _ := slurm.Run(ctx, "squeue", "--all", "--noheader", "--states=running,suspended", "--format=%A", fmt.Sprint("--user=", uid))
-	return slices.ContainsFunc(strings.Fields(ids), func(id string) bool { return slices.Contains(names, "slurm-"+id) })
+	jobs, _ := slurm.Run(ctx, "squeue", "--all", "--noheader", "--states=running,suspended", "--format=%A %N", fmt.Sprint("--user=", uid))
+	for line := range strings.Lines(jobs) {
+		id, nodes, _ := strings.Cut(strings.TrimSpace(line), " ")
+		all, _ := hostlist.Expand(nodes)
+		if slices.Contains(names, "slurm-"+id) && slices.Contains(all, node) {
+			return true
+		}
+	}
+	return ctx.Err() != nil
 }
 
 // PowerStates returns Slurm's nodes, by whether it keeps them powered up. Both lists are empty without Slurm.

@@ -39,7 +39,7 @@ type Options struct {
 	Nodes    []slurm.Node             // the scheduler's nodes that are normally up, if known
 	ExitCode func(error) int
 	// JobRuns is as in agent.Options.
-	JobRuns func(ctx context.Context, uid uint32, names []string) bool
+	JobRuns func(ctx context.Context, node string, uid uint32, names []string) bool
 	// JobNodes returns the nodes on which a user has running jobs.
 	JobNodes func(ctx context.Context, uid uint32) (map[string]bool, error)
 	// OwnerCredentials is that of agent.Options.
