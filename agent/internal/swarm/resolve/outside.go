@@ -197,7 +197,12 @@ func (x *Resolution) resolveOrDelegate(ctx context.Context, q Request) (result, 
 			return res, err
 		}
 	}
-	res, local := r.resolve(ctx, q, x.OriginWait) // the job's nodes may have the image
+	res, local := r.resolve(ctx, q, x.OriginWait)             // the job's nodes may have the image
+	if r.isOutage(local) && len(seeds) == 0 && patience > 0 { // a seed may have returned meanwhile
+		if seeds, err := r.respondingSeeds(ctx, q, 0); err == nil {
+			return x.delegate(ctx, q, seeds)
+		}
+	}
 	// A command that can reach the registry downloads the layers itself. This agent would wait for a seed.
 	spec, noSpec := planner.DecodeJobSpec(res.encoded)
 	callerCanPull := q.Leased && noSpec == nil && !res.offline && spec.Manifest != r.lastUse(q).Digest()
