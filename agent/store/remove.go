@@ -1,6 +1,7 @@
 package store
 
 import (
+	"bytes"
 	"errors"
 	"io/fs"
 	"os"
@@ -155,4 +156,16 @@ func (s *Store) forceRemove(it item) int64 {
 		}
 	}
 	return max(0, before-s.used().Load())
+}
+
+// RemoveRefsTo deletes the references that name a manifest, so that a removed image does not pass for a cached one during an outage.
+// It reads all references.
+func (s *Store) RemoveRefsTo(manifest ztoc.Digest) {
+	entries, _ := os.ReadDir(s.path(filesDir, string(KindRef)))
+	for _, e := range entries {
+		content, _ := os.ReadFile(s.path(filesDir, string(KindRef), e.Name())) // Get would renew it
+		if bytes.Contains(content, []byte(manifest)) {
+			_ = s.Delete(KindRef, e.Name())
+		}
+	}
 }

@@ -7,6 +7,7 @@ import (
 
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/store"
+	"github.com/muster-hpc/muster/internal/hostpath"
 )
 
 // Find returns the images that name refers to: all versions of a reference, or one digest, of which
@@ -43,6 +44,9 @@ func knownAs(im store.Image, ref origin.Reference) bool {
 			return true
 		}
 		known, err := origin.ParseReference(name)
+		if err == nil && isSameFile(known, ref) {
+			return true
+		}
 		if err != nil || known.Name() != ref.Name() {
 			return false
 		}
@@ -51,4 +55,13 @@ func knownAs(im store.Image, ref origin.Reference) bool {
 		}
 		return ref.Tag == known.Tag // a job records NAME:TAG@DIGEST
 	})
+}
+
+// isSameFile reports whether two references differ only in how they spell a path.
+func isSameFile(a, b origin.Reference) bool {
+	if a.File == "" || b.File == "" {
+		return false
+	}
+	a.File, b.File = hostpath.Real(a.File), hostpath.Real(b.File)
+	return a.String() == b.String()
 }

@@ -1,6 +1,8 @@
 package cachedimage
 
 import (
+	"errors"
+	"os"
 	"strings"
 	"testing"
 
@@ -32,5 +34,16 @@ func TestEveryNameOfAnImageIsRemembered(t *testing.T) {
 		if got := len(Find(images, name)); got != want {
 			t.Errorf("%s: %d images, want %d", name, got, want)
 		}
+	}
+}
+
+func TestFileIsFoundByItsRealPath(t *testing.T) {
+	dir := t.TempDir()
+	if err := errors.Join(os.WriteFile(dir+"/v1.sif", nil, 0o600), os.Symlink("v1.sif", dir+"/now.sif"), os.Mkdir(dir+"/x", 0o700)); err != nil {
+		t.Fatal(err)
+	}
+	images := []store.Image{{Reference: dir + "/now.sif"}, {Reference: dir + "/x/../v1.sif"}, {Reference: dir + "/v2.sif"}}
+	if found := Find(images, dir+"/v1.sif"); len(found) != 2 {
+		t.Errorf("found %v", found)
 	}
 }

@@ -89,6 +89,9 @@ func Check(command string) error {
 	head, _ := io.ReadAll(io.LimitReader(f, 256)) // as much as the kernel reads
 	line, isScript := strings.CutPrefix(string(head), "#!")
 	words := strings.FieldsFunc(line, func(c rune) bool { return c == ' ' || c == '\t' || c == '\n' }) // the kernel keeps a CR
+	if !isScript && !strings.HasPrefix(line, "\x7fELF") {
+		return fmt.Errorf("%s does not begin with #!", path)
+	}
 	if isScript && len(words) > 0 {
 		_, err = exec.LookPath(words[0])
 	}

@@ -13,6 +13,7 @@ import (
 	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/internal/cachedimage"
 	"github.com/muster-hpc/muster/peer"
+	"github.com/muster-hpc/muster/ztoc"
 )
 
 var removeRPC = peer.Question[[]string, control.Removal]{Name: "RemoveImages", Timeout: time.Minute}
@@ -90,6 +91,7 @@ func (sw *Swarm) handleRemove(_ context.Context, from string, names []string) (r
 			digest := "sha256:" + im.Key
 			gone := !needed[im.Key] && sw.removeUnused(im)
 			if gone {
+				sw.o.Store.RemoveRefsTo(ztoc.Digest(digest))
 				r.Removed = append(r.Removed, digest)
 				sw.Log.Audit("image-removed", "image", im.Reference, "digest", digest, "source", from)
 			} else {
