@@ -49,11 +49,10 @@ func JobRuns(ctx context.Context, node string, uid uint32, names []string) bool 
 	}
 	ctx, cancel := context.WithTimeout(ctx, 2*time.Second) // another job is waiting
 	defer cancel()
-	jobs, _ := slurm.Run(ctx, "squeue", "--all", "--noheader", "--states=running,suspended", "--format=%A %N", fmt.Sprint("--user=", uid))
+	jobs, _ := slurm.Run(ctx, "squeue", "--all", "--noheader", "--states=running,suspended", "--format=%A %U", "--nodelist="+node)
 	for line := range strings.Lines(jobs) {
-		id, nodes, _ := strings.Cut(strings.TrimSpace(line), " ")
-		all, _ := hostlist.Expand(nodes)
-		if slices.Contains(names, "slurm-"+id) && slices.Contains(all, node) {
+		id, owner, _ := strings.Cut(strings.TrimSpace(line), " ")
+		if slices.Contains(names, "slurm-"+id) && owner == fmt.Sprint(uid) { // --user would fail where the node cannot look the user up
 			return true
 		}
 	}
