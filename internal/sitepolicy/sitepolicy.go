@@ -90,7 +90,7 @@ func Check(command string) error {
 	line, isScript := strings.CutPrefix(string(head), "#!")
 	words := strings.FieldsFunc(line, func(c rune) bool { return c == ' ' || c == '\t' || c == '\n' }) // the kernel keeps a CR
 	if !isScript && !strings.HasPrefix(line, "\x7fELF") {
-		return fmt.Errorf("%s does not begin with #!", path)
+		return fmt.Errorf("%s has no #! line", path)
 	}
 	if isScript && len(words) > 0 {
 		_, err = exec.LookPath(words[0])

@@ -140,3 +140,12 @@ func (j *Job) isIdle() bool {
 	isOver := hasFilledCache || state.Phase == control.PhaseFailed
 	return isOver && !j.hasReaders()
 }
+
+// listUnstarted records the image of a job that has fetched data, but ends before its start. Otherwise no command could find or remove it.
+func (j *Job) listUnstarted() {
+	img, isWhole := j.Image(), j.Request().Layers == 0
+	hasOnlyFetched := j.Progress.State().Ready == "" && j.Progress.Received() > 0 && j.Session.Present() > 0
+	if img != nil && isWhole && hasOnlyFetched && !j.traits().Member {
+		j.swarm.Catalog.List(*img)
+	}
+}
