@@ -183,7 +183,7 @@ func (a *authorizer) renew(ctx context.Context, old authorization, h http.Header
 	// Bounded as a whole, because all requests of the scope wait for it.
 	ctx, cancel := context.WithTimeoutCause(ctx, renewTimeout, &Error{Op: "token", Host: a.e.host, Message: "no response within " + renewTimeout.String(), Err: ErrUnreachable})
 	defer cancel()
-	if old.generation == 0 && !isOptional(ctx) { // a distant registry needs several handshakes, but it is up
+	if !isOptional(ctx) { // a distant registry needs several handshakes, but it is up
 		watchdogOf(ctx).credit(stallTimeout)
 		defer watchdogOf(ctx).credit(stallTimeout)
 	}
