@@ -52,13 +52,14 @@ func (sw *Swarm) spaceUsers(except *Job) string {
 
 // publicName leaves out a job name that a user has chosen.
 func publicName(q resolve.Request) string {
-	if q.Within != "" {
-		return fmt.Sprintf("a stage in job %.40s", q.Within)
-	}
+	name := fmt.Sprintf("job %.40s", q.Job)
 	if q.StagedOn != "" && !hasDefaultName(q) {
-		return "a stage"
+		name = "a stage"
 	}
-	return fmt.Sprintf("job %.40s", q.Job)
+	if q.Within != "" {
+		return fmt.Sprintf("in %.40s, %s", q.Within, name)
+	}
+	return name
 }
 
 // taken is what the job keeps from eviction. A command of root's uses the agent's cache, and has its own reservation there.
