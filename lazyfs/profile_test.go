@@ -406,6 +406,7 @@ func TestNoWarmFileOfBulk(t *testing.T) {
 	var kept error
 	var got lazyfs.Profile
 	m := mount(t, img, "", func(c *lazyfs.Config) {
+		c.Quiet = time.Hour // allocating the large file's buffer can take seconds, and a pause would rightly end the start before it
 		c.OnProfile = func(p lazyfs.Profile) { got = p }
 		c.KeepWarm = func(write func(io.Writer) error) (*os.File, error) {
 			kept = write(io.Discard)
