@@ -81,7 +81,7 @@ func (sw *Swarm) newJob(id string, q resolve.Request) *Job {
 			j.indexes.Close()
 		}
 		if j.Session != nil && sw.ctx.Err() == nil { // running jobs outlive a stopping agent
-			sw.leaveRoomForUsers()
+			sw.disk.check()
 		}
 	})
 	j.Consumer = sw.Owner.Attach(j)

@@ -89,32 +89,6 @@ func (sw *Swarm) reclaim(candidates []*Job, forWhom string) bool {
 	return false
 }
 
-// leaveRoomForUsers shrinks a cache that has taken too much of a shared disk. Forgotten stages end first, or else they would stay at the
-// cost of the images in daily use.
-func (sw *Swarm) leaveRoomForUsers() {
-	excess := sw.o.Store.Excess()
-	if excess == 0 {
-		return
-	}
-	isRunning := sw.shrinking.Swap(true) // ending a stage leads here again
-	if isRunning {
-		return
-	}
-	sw.Go(func() {
-		defer sw.shrinking.Store(false)
-		for _, j := range sw.yielding(resolve.Request{}) {
-			if j.request.wasAskedOutsideJobs() || excess <= 0 {
-				continue
-			}
-			hasEnded := sw.reclaim([]*Job{j}, "the shared disk")
-			if hasEnded {
-				excess -= j.Progress.State().Total
-			}
-		}
-		sw.o.Store.LeaveRoomForUsers()
-	})
-}
-
 // reclaimSlot keeps a user's forgotten stages from using up maxPerUser for that user's jobs.
 func (sw *Swarm) reclaimSlot(q resolve.Request) {
 	isOthers := func(j *Job) bool { return j.Request().UID != q.UID }

@@ -223,7 +223,7 @@ func (s *space) releaseUnused() {
 		s.release()
 	}
 	if s.job.request.getOwner() == ownedByUser { // it may never end
-		s.job.swarm.leaveRoomForUsers()
+		s.job.swarm.disk.check()
 	}
 }
 

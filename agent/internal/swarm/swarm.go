@@ -50,12 +50,12 @@ type Swarm struct {
 	prestaged memo.Map[string, map[string]string] // credentials by repository, so that later nodes can prove theirs
 	published memo.Map[ztoc.Digest, bool]         // manifests whose indexes were recently seen in IndexLocation
 
-	ctx       context.Context // of all jobs
-	cancel    context.CancelCauseFunc
-	work      await.Group // of jobs; requests may arrive until the connections are closed
-	draining  atomic.Bool
-	refused   atomic.Pointer[time.Time] // when a job last did not fit into the cache
-	shrinking atomic.Bool               // see leaveRoomForUsers
+	ctx      context.Context // of all jobs
+	cancel   context.CancelCauseFunc
+	work     await.Group // of jobs; requests may arrive until the connections are closed
+	draining atomic.Bool
+	refused  atomic.Pointer[time.Time] // when a job last did not fit into the cache
+	disk     *diskShare
 	// leftCrowd lets this node delay its next announcement of cached layers; see Holdings. It is set when a job ends with an incomplete
 	// download and this node's index in the job is at least cluster.EnoughHolders. The nodes with lower indexes announce the same layers
 	// immediately, which gives peers enough sources.
@@ -78,6 +78,7 @@ func New(o Options, blobs peer.Source) *Swarm {
 		Tasks: newTasks(o), Owner: noOwner{},
 	}
 	sw.ctx, sw.cancel = context.WithCancelCause(context.Background())
+	sw.disk = &diskShare{swarm: sw, wake: make(chan struct{}, 1)}
 	settings := image.Options{Store: o.Store, SpanSize: o.SpanSize, NoIndex: o.NoIndex, IndexLocation: o.IndexLocation, Tool: o.Tool, Log: o.Log}
 	sw.Node = cluster.New(cluster.Options{
 		Name: o.Name, Client: peer.NewClient(o.Network, o.Peer), Server: peer.NewServer(o.Network, blobs, o.Serve),

@@ -1,0 +1,66 @@
+package swarm
+
+import (
+	"sync"
+	"time"
+
+	"github.com/muster-hpc/muster/agent/internal/swarm/resolve"
+	"github.com/muster-hpc/muster/internal/await"
+)
+
+// jobEndPoll is how often a cache that is too large looks for the end of jobs that have staged an image. No hook reports it.
+const jobEndPoll = 15 * time.Second
+
+// A diskShare shrinks a cache that has taken too much of a disk on which users have their caches too.
+type diskShare struct {
+	swarm *Swarm
+	start sync.Once
+	wake  chan struct{}
+}
+
+// check shrinks the cache in the background, if it is too large.
+func (d *diskShare) check() {
+	if d.swarm.o.Store.Excess() > 0 {
+		await.Poke(d.wake)
+		d.start.Do(func() { d.swarm.Go(d.run) })
+	}
+}
+
+func (d *diskShare) run() {
+	var again <-chan time.Time
+	for {
+		select {
+		case <-d.swarm.ctx.Done():
+			return
+		case <-d.wake:
+		case <-again:
+		}
+		awaitsJob := d.shrink()
+		if awaitsJob {
+			again = time.After(jobEndPoll)
+		}
+	}
+}
+
+// shrink ends forgotten stages first, or else they would stay at the cost of the images in daily use. It reports whether a stage has
+// stayed for a scheduler's job.
+func (d *diskShare) shrink() (awaitsJob bool) {
+	sw := d.swarm
+	excess := sw.o.Store.Excess()
+	if excess == 0 {
+		return false
+	}
+	for _, j := range sw.yielding(resolve.Request{}) {
+		if j.request.wasAskedOutsideJobs() || excess <= 0 {
+			continue
+		}
+		hasEnded := sw.reclaim([]*Job{j}, "the shared disk")
+		if hasEnded {
+			excess -= j.Progress.State().Total
+		} else if len(j.request.askingJobs()) > 0 {
+			awaitsJob = true
+		}
+	}
+	sw.o.Store.LeaveRoomForUsers()
+	return awaitsJob
+}
