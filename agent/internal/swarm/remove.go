@@ -81,7 +81,7 @@ func (sw *Swarm) handleRemove(_ context.Context, from string, names []string) (r
 		if manifest == "" || j.isIdle() {
 			continue
 		}
-		needed[manifest.Hex()] = true
+		needed[manifest.Hex()] = needed[manifest.Hex()] || !j.isPrefetch()
 		if !slices.ContainsFunc(images, func(im store.Image) bool { return im.Key == manifest.Hex() }) { // it is still arriving
 			images = append(images, store.Image{Key: manifest.Hex(), Reference: j.Request().Image})
 		}
@@ -89,6 +89,7 @@ func (sw *Swarm) handleRemove(_ context.Context, from string, names []string) (r
 	for _, name := range names {
 		for _, im := range sw.findCached(images, name) {
 			digest := "sha256:" + im.Key
+			sw.endPrefetches(ztoc.Digest(digest))
 			gone := !needed[im.Key] && sw.removeUnused(im)
 			if gone {
 				sw.o.Store.RemoveRefsTo(ztoc.Digest(digest))
@@ -101,6 +102,23 @@ func (sw *Swarm) handleRemove(_ context.Context, from string, names []string) (r
 	}
 	sw.Node.AnnounceSoon()
 	return r, nil
+}
+
+// isPrefetch reports whether the scheduler has announced a job that has not started here.
+func (j *Job) isPrefetch() bool { return !j.Claimed() && j.Request().Announced }
+
+// endPrefetches ends the prefetches of an image, so that their jobs resolve it and ask the site's policy again.
+func (sw *Swarm) endPrefetches(image ztoc.Digest) {
+	for _, j := range sw.Jobs() {
+		if manifest, _ := j.resolved(); manifest != image || !j.isPrefetch() {
+			continue
+		}
+		hasEnded := sw.drop(j)
+		if hasEnded {
+			sw.ends.add(j.ID, endAbandoned) // its other nodes may still offer the plan
+			j.release()
+		}
+	}
 }
 
 // findCached also finds an image by the digest of its image index, which the records of releases up to 0.3.0 lack.
