@@ -6,13 +6,11 @@ import (
 	"errors"
 	"time"
 
-	"github.com/muster-hpc/muster/agent/internal/memo"
 	"github.com/muster-hpc/muster/agent/internal/policy"
 	"github.com/muster-hpc/muster/agent/internal/swarm/backoff"
 	"github.com/muster-hpc/muster/agent/internal/swarm/cluster"
 	"github.com/muster-hpc/muster/agent/mirror"
 	"github.com/muster-hpc/muster/agent/origin"
-	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/peer"
 	"github.com/muster-hpc/muster/ztoc"
 )
@@ -45,7 +43,7 @@ func (s *Source) Manifest(ctx context.Context, r mirror.Request, ref string) (do
 	if err == nil {
 		name, _ := origin.ParseReference(r.Name()) // the mirror has validated it
 		s.Catalog.NoteServed(name, doc.Digest)
-		s.recordImage(r, doc)
+		s.recordImage(r, ref, doc)
 	}
 	return doc, err
 }
@@ -134,25 +132,4 @@ func (s *Source) privateManifest(r mirror.Request, d ztoc.Digest) (origin.Manife
 		return origin.Manifest{}, false
 	}
 	return s.Catalog.ServedManifest(name, d)
-}
-
-// recordImage remembers the sizes of a manifest's blobs, and tells the cache that they belong together.
-func (s *Source) recordImage(r mirror.Request, doc origin.Manifest) {
-	im := store.Image{
-		Key: doc.Digest.Hex(), Reference: r.Name() + "@" + string(doc.Digest),
-		Files: []store.File{{Kind: store.KindManifest, Key: doc.Digest.Hex()}},
-	}
-	for _, b := range doc.Blobs() {
-		s.sizes.Put(pullKey{clientID(r), b.Digest}, b.Size, memo.Forever)
-		im.Blobs = append(im.Blobs, b.Ref())
-	}
-	if len(im.Blobs) == 0 {
-		return
-	}
-	if _, err := s.Cache.Store.Image(im.Key); err == nil {
-		return // a job's record says more
-	}
-	if err := s.Cache.Store.PutImage(im); err != nil {
-		s.Node.Log.Debug("cannot record the image in the cache", "image", im.Reference, "cause", err)
-	}
 }

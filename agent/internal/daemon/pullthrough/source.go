@@ -53,6 +53,7 @@ type Source struct {
 	client     *ranges.Client
 	leases     leases
 	manifests  memo.Flight[string, origin.Manifest]
+	names      memo.Map[pullKey, imageName]
 	sizes      memo.Map[pullKey, int64]
 	suspect    memo.Map[ztoc.Digest, bool] // blobs that arrived corrupt, and now come from the registry only
 	audits     memo.Map[ztoc.BlobRef, *rangeAudit]
