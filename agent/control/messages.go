@@ -69,6 +69,9 @@ type StageRequest struct {
 	// outage, the lease fails instead of going back to the version that the agent gave the user before that.
 	LastUsed      ztoc.Digest `json:"lastUsed,omitempty"`
 	LastUsedSince time.Time   `json:"lastUsedSince,omitzero"`
+	// Wanted is the digest that the caller of Lease has resolved the tag to, if any. The agent then waits for a slow registry instead of
+	// falling back on another version.
+	Wanted ztoc.Digest `json:"wanted,omitempty"`
 	// ForCopy says that the caller of Lease does not run the image. The lease then does not change which version starts during an outage.
 	ForCopy bool `json:"forCopy,omitempty"`
 	// IdleNodes is the number of other nodes that wait for the caller, because it is part of their batch script.

@@ -26,7 +26,7 @@ func (sw *Swarm) Lease(ctx context.Context, c control.Caller, q control.StageReq
 		sw.Log.Audit("refused", "image", q.Image, "caller", c.String(), "cause", err.Error())
 		return err
 	}
-	request.Leased, request.OwnFiles, request.Condition = true, true, q.Condition
+	request.Leased, request.OwnFiles, request.Condition, request.Wanted = true, true, q.Condition, q.Wanted
 	request.OwnCopy, request.ForCopy, request.IdleNodes = q.OwnCopy, q.ForCopy, min(max(q.IdleNodes, 0), planner.MaxHosts)
 	request.Outdated = sw.Resolver.ReplacedBy(request, q.LastUsed, q.LastUsedSince)
 	if q.Condition.CachedOnly {

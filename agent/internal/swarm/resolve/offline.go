@@ -75,7 +75,10 @@ func (r *Resolver) refuseUnconfirmed(q Request) error {
 func (r *Resolver) imageOptions(q Request) image.Options {
 	o := r.Image
 	o.LastDigest, o.Job = r.lastUse(q).Digest(), r.lastUse(q).Key
-	o.UsableOffline = func(img origin.Image) bool { return r.usableOffline(q, img) && !q.ForCopy } // a pull needs a confirmed tag
+	o.UsableOffline = func(img origin.Image) bool {
+		isWanted := q.Wanted == "" || q.Wanted == img.Digest || q.Wanted == img.IndexDigest
+		return r.usableOffline(q, img) && isWanted && !q.ForCopy // a pull needs a confirmed tag
+	}
 	o.RefuseUnusable = true
 	return o
 }

@@ -50,7 +50,8 @@ type Request struct {
 	Step      string        `json:"-"`
 	Waited    time.Duration `json:"-"`
 	IdleNodes int           `json:"-"`
-	// OwnCopy and ForCopy are as in control.StageRequest.
+	// Wanted, OwnCopy and ForCopy are as in control.StageRequest.
+	Wanted  ztoc.Digest `json:"wanted,omitempty"`
 	OwnCopy ztoc.Digest `json:"ownCopy,omitempty"`
 	ForCopy bool        `json:"forCopy,omitempty"`
 	// Outdated is a version that the user has replaced without the agents. It does not start during an outage.

@@ -48,6 +48,8 @@ type Opener struct {
 	// Confirmed makes Open fail where it would fall back on the cache because the registry is slow or down. It is for
 	// results that outlive the outage, in which nothing would show that the tag was not checked.
 	Confirmed bool
+	// Wanted is as in control.StageRequest.
+	Wanted ztoc.Digest
 	// Pulls says that the job, if there is one, waits until the image is closed, because it is being written to a file.
 	Pulls bool
 	// Waited is what such a job has already lost.

@@ -165,7 +165,7 @@ func (s *start) fromAgent(ctx context.Context, way route) (*image.Image, func(),
 	if err != nil {
 		return nil, nil, err
 	}
-	q.Waited = s.launch.Lookup
+	q.Waited, q.Wanted = s.launch.Lookup, s.Wanted
 	if way == agentWithStep {
 		q.Hosts, q.Revision = s.launch.Nodes, revisionOf(s.launch, s.ref, o.Platform, s.version)
 	}

@@ -16,6 +16,7 @@ import (
 	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
 	"github.com/muster-hpc/muster/cmd/muster/internal/lifecycle"
 	"github.com/muster-hpc/muster/cmd/muster/internal/open"
+	"github.com/muster-hpc/muster/internal/outage"
 	"github.com/muster-hpc/muster/lazyfs/tree"
 )
 
@@ -59,7 +60,7 @@ func Serve(ctx context.Context, opener open.Opener, args []string, p tree.Presen
 		notes = io.Discard
 	}
 	s.opener = s.Source.withCache(opener)
-	s.opener.StagedOnly = s.StagedOnly
+	s.opener.StagedOnly, s.opener.Wanted = s.StagedOnly, s.Source.Digest
 	var storeErr error
 	s.store, storeErr = opener.Config.OpenStore()
 	request := container.Request{Image: s.Source.URI, Open: func(opening context.Context) (*lifecycle.Image, error) {
@@ -125,6 +126,10 @@ func (s *server) openImage(ctx context.Context, p tree.Presentation, notes io.Wr
 	}
 	if !s.isWanted(img.Image) {
 		return nil, errors.Join(errors.New("the image is not the version that was asked for"), img.Close())
+	}
+	isUnconfirmed := img.Offline && s.StagedOnly // otherwise the wrapper has confirmed the version, or has warned
+	if isUnconfirmed && !s.Silent && s.launch.IsFirstNode() {
+		s.opener.Notify(uri + ": " + outage.Warning)
 	}
 	s.resolved = img.Resolved
 	if !known {
