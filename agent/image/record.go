@@ -6,6 +6,7 @@ import (
 
 	"github.com/muster-hpc/muster/agent/internal/index/layerindex"
 	"github.com/muster-hpc/muster/agent/store"
+	"github.com/muster-hpc/muster/internal/cachedimage"
 )
 
 // record tells the store what belongs to the image, for cache ls, gc and rm.
@@ -19,7 +20,7 @@ func (im *Image) record() store.Image {
 	add(store.KindProfile, im.startKey)
 	add(store.KindZtoc, hintsKey(img))
 	add(store.KindWarm, im.warmKey())
-	for _, key := range refKeys(img, img.Ref, im.o.Platform) {
+	for _, key := range cachedimage.RefKeys(img, img.Ref, im.o.Platform) {
 		add(store.KindRef, key)
 	}
 	scopes := []layerindex.Scope{layerindex.Trusted}

@@ -10,6 +10,7 @@ import (
 
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/store"
+	"github.com/muster-hpc/muster/internal/cachedimage"
 	"github.com/muster-hpc/muster/internal/outage"
 	"github.com/muster-hpc/muster/ztoc"
 )
@@ -97,25 +98,9 @@ func (o Options) outageMode(last origin.Image) outage.Mode {
 	return outage.PreferConfirm
 }
 
-// refKeys lists the keys under which an image is cached: those of ref, and of the digests that ref resolved to.
-func refKeys(img origin.Image, ref origin.Reference, platform string) []string {
-	keys := []string{refKey(ref, platform), refKey(ref.WithDigest(img.Digest), platform)}
-	if img.IndexDigest != "" && img.IndexDigest == ztoc.DigestOf(img.IndexManifest) {
-		keys = append(keys, refKey(ref.WithDigest(img.IndexDigest), platform))
-	}
-	return keys
-}
-
-func refKey(ref origin.Reference, platform string) string {
-	if ref.Digest != "" {
-		ref.Tag = "" // so that name@digest finds what name:tag resolved to
-	}
-	return store.Key(ref.String() + " " + cmp.Or(platform, origin.DefaultPlatform()))
-}
-
 // Cached returns what a reference last resolved to on this node, without asking whether that is still true.
 func Cached(st *store.Store, ref origin.Reference, platform string) (origin.Image, error) {
-	f, err := st.Get(store.KindRef, refKey(ref, platform))
+	f, err := st.Get(store.KindRef, cachedimage.RefKey(ref, platform))
 	if err != nil {
 		return origin.Image{}, err
 	}
@@ -129,7 +114,7 @@ func Cached(st *store.Store, ref origin.Reference, platform string) (origin.Imag
 
 func (o Options) cacheImage(img origin.Image, ref origin.Reference) {
 	b, err := json.Marshal(img)
-	for _, key := range refKeys(img, ref, o.Platform) {
+	for _, key := range cachedimage.RefKeys(img, ref, o.Platform) {
 		if err == nil {
 			err = o.Store.PutBytes(store.KindRef, key, b)
 		}

@@ -118,3 +118,19 @@ func (r *resolvedImage) orderStartup(img origin.Image, encoded []byte) {
 	}
 	j.Session.OrderStartup(order)
 }
+
+// list records an image that the agent has not mounted.
+func (j *Job) list(img origin.Image) {
+	j.swarm.Catalog.List(img)
+	j.swarm.Resolver.KeepRecords(j.Request(), j.Session.Plan, img)
+}
+
+// listPartial records the image of a job that ends during its download. Otherwise no command could find or remove its data.
+func (j *Job) listPartial() {
+	img, isWhole := j.Image(), j.Request().Layers == 0
+	isUnlisted := j.Progress.State().Ready == "" || j.traits().listsImage
+	hasFetched := j.Progress.Received() > 0 && j.Session.Present() > 0
+	if img != nil && isWhole && isUnlisted && hasFetched && !j.traits().Member {
+		j.list(*img)
+	}
+}

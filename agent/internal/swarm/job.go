@@ -76,7 +76,7 @@ func (sw *Swarm) newJob(id string, q resolve.Request) *Job {
 		j.renewal.attempts.Close()
 		j.space.release()
 		if j.Session != nil {
-			j.listUnstarted()
+			j.listPartial()
 			j.Session.Close()
 			j.indexes.Close()
 		}

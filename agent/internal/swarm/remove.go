@@ -81,7 +81,7 @@ func (sw *Swarm) handleRemove(_ context.Context, from string, names []string) (r
 		if manifest == "" || j.isIdle() {
 			continue
 		}
-		needed[manifest.Hex()] = needed[manifest.Hex()] || !j.isPrefetch()
+		needed[manifest.Hex()] = needed[manifest.Hex()] || j.Claimed()
 		if !slices.ContainsFunc(images, func(im store.Image) bool { return im.Key == manifest.Hex() }) { // it is still arriving
 			images = append(images, store.Image{Key: manifest.Hex(), Reference: j.Request().Image})
 		}
@@ -104,13 +104,10 @@ func (sw *Swarm) handleRemove(_ context.Context, from string, names []string) (r
 	return r, nil
 }
 
-// isPrefetch reports whether the scheduler has announced a job that has not started here.
-func (j *Job) isPrefetch() bool { return !j.Claimed() && j.Request().Announced }
-
 // endPrefetches ends the prefetches of an image, so that their jobs resolve it and ask the site's policy again.
 func (sw *Swarm) endPrefetches(image ztoc.Digest) {
 	for _, j := range sw.Jobs() {
-		if manifest, _ := j.resolved(); manifest != image || !j.isPrefetch() {
+		if manifest, _ := j.resolved(); manifest != image || j.Claimed() {
 			continue
 		}
 		hasEnded := sw.drop(j)
@@ -157,13 +154,4 @@ func (j *Job) isIdle() bool {
 	hasFilledCache := state.Ready == control.Complete && j.Claimed() && !j.traits().Mounts
 	isOver := hasFilledCache || state.Phase == control.PhaseFailed
 	return isOver && !j.hasReaders()
-}
-
-// listUnstarted records the image of a job that has fetched data, but ends before its start. Otherwise no command could find or remove it.
-func (j *Job) listUnstarted() {
-	img, isWhole := j.Image(), j.Request().Layers == 0
-	hasOnlyFetched := j.Progress.State().Ready == "" && j.Progress.Received() > 0 && j.Session.Present() > 0
-	if img != nil && isWhole && hasOnlyFetched && !j.traits().Member {
-		j.swarm.Catalog.List(*img)
-	}
 }

@@ -68,7 +68,7 @@ func (j *Job) stage(ctx context.Context) error {
 	j.swarm.Resolver.Promote(j.Session.Plan)
 	j.swarm.Resolver.RememberFile(*j.Image(), j.Request().UID)
 	if j.traits().listsImage {
-		j.swarm.Catalog.List(*j.Image())
+		j.list(*j.Image())
 	}
 	j.Consumer.Complete(ctx)
 	j.space.releaseUnused() // before the caller goes on to its next image
@@ -156,7 +156,7 @@ func (j *Job) indexAndDeliver(ctx context.Context) error {
 	}
 	// Add the image to the list of cached images now, because a short job may end before Job.stage adds it.
 	if j.traits().listsImage && j.Session.Complete() {
-		j.swarm.Catalog.List(img)
+		j.list(img)
 	}
 	j.reached(control.Mounted)
 	j.swarm.Node.AnnounceSoon()

@@ -52,7 +52,7 @@ func (j *Job) reached(r control.Ready) {
 // reachedLocal records the end of the first round.
 func (j *Job) reachedLocal() {
 	if j.traits().listsFiles {
-		j.swarm.Catalog.List(*j.Image())
+		j.list(*j.Image())
 	}
 	j.space.releaseUnused()
 	j.Progress.Update(func(s *control.HostState) { s.Local = true })

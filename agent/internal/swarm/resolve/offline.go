@@ -13,6 +13,7 @@ import (
 	"github.com/muster-hpc/muster/agent/internal/swarm/cluster"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/store"
+	"github.com/muster-hpc/muster/internal/cachedimage"
 	"github.com/muster-hpc/muster/internal/outage"
 	"github.com/muster-hpc/muster/planner"
 	"github.com/muster-hpc/muster/ztoc"
@@ -43,11 +44,19 @@ func (r *Resolver) RecordUse(q Request, p *Plan, img origin.Image) {
 		}
 	}
 	r.lastUse(q).Record(img.Digest)
-	var provenance []store.File
-	for _, n := range p.Layers {
-		provenance = append(provenance, authz.ProvenanceFile(p.Spec.Blobs[n].BlobRef))
+	r.KeepRecords(q, p, img)
+}
+
+// KeepRecords adds what a start needs during an outage to the cache's record of an image, if there is one.
+func (r *Resolver) KeepRecords(q Request, p *Plan, img origin.Image) {
+	var files []store.File
+	for _, key := range cachedimage.RefKeys(img, img.Ref, q.Platform) {
+		files = append(files, store.File{Kind: store.KindRef, Key: key})
 	}
-	r.lastUse(q).KeepWith(img.Digest, provenance...)
+	for _, n := range p.Layers {
+		files = append(files, authz.ProvenanceFile(p.Spec.Blobs[n].BlobRef))
+	}
+	r.lastUse(q).KeepWith(img.Digest, files...)
 }
 
 // ReplacedBy returns the version that this node last gave the user, if the user has begun to use another one later. Otherwise it returns "".
