@@ -17,6 +17,8 @@ type Removal struct {
 	Removed []string `json:"removed,omitempty"` // digests
 	InUse   []string `json:"inUse,omitempty"`   // digests
 	Error   string   `json:"error,omitempty"`
+	// Matched lists those of the requested names that stood for an image.
+	Matched []string `json:"matched,omitempty"`
 }
 
 // Remove has the agent remove images on many nodes.

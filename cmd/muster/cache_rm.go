@@ -85,9 +85,10 @@ func (a *app) removeOnNodes(ctx context.Context, images, nodes []string, everywh
 		}
 		byOutcome[outcome] = append(byOutcome[outcome], r.Host)
 	}
-	asked := map[string]bool{}
+	asked, unmatched := map[string]bool{}, slices.Clone(images)
 	for _, r := range results {
 		asked[r.Host] = true
+		unmatched = slices.DeleteFunc(unmatched, func(name string) bool { return slices.Contains(r.Matched, name) })
 	}
 	if unknown := slices.DeleteFunc(on, func(node string) bool { return asked[node] }); len(unknown) > 0 && len(nodes) == 0 {
 		fmt.Fprintf(a.err, "muster: no agent is known on Slurm's nodes %s; if they have one, repeat this with --hosts\n", hostlist.Fold(unknown))
@@ -105,6 +106,8 @@ func (a *app) removeOnNodes(ctx context.Context, images, nodes []string, everywh
 			left, len(results), strings.Join(withDigests(images, results), " "))
 	case len(byOutcome[removed]) == 0:
 		return &coded{exitNoImage, errors.New("no node has such an image")}
+	case len(unmatched) > 0:
+		fmt.Fprintf(a.err, "muster: no node knows an image as %s\n", strings.Join(unmatched, " or "))
 	}
 	return nil
 }

@@ -50,6 +50,7 @@ func (sw *Swarm) addRemoval(ctx context.Context, r control.Removal, h peer.Host,
 		r.Error = err.Error()
 	}
 	r.Removed, r.InUse = append(r.Removed, more.Removed...), append(r.InUse, more.InUse...)
+	r.Matched = append(r.Matched, more.Matched...)
 	return r
 }
 
@@ -87,7 +88,11 @@ func (sw *Swarm) handleRemove(_ context.Context, from string, names []string) (r
 		}
 	}
 	for _, name := range names {
-		for _, im := range sw.findCached(images, name) {
+		found := sw.findCached(images, name)
+		if len(found) > 0 {
+			r.Matched = append(r.Matched, name)
+		}
+		for _, im := range found {
 			digest := "sha256:" + im.Key
 			sw.endPrefetches(ztoc.Digest(digest))
 			gone := !needed[im.Key] && sw.removeUnused(im)
