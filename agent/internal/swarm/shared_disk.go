@@ -14,13 +14,17 @@ const jobEndPoll = 15 * time.Second
 // A diskShare shrinks a cache that has taken too much of a disk on which users have their caches too.
 type diskShare struct {
 	swarm *Swarm
+	cache interface {
+		Excess() int64
+		LeaveRoomForUsers()
+	}
 	start sync.Once
 	wake  chan struct{}
 }
 
 // check shrinks the cache in the background, if it is too large.
 func (d *diskShare) check() {
-	if d.swarm.o.Store.Excess() > 0 {
+	if d.cache.Excess() > 0 {
 		await.Poke(d.wake)
 		d.start.Do(func() { d.swarm.Go(d.run) })
 	}
@@ -46,7 +50,7 @@ func (d *diskShare) run() {
 // stayed for a scheduler's job.
 func (d *diskShare) shrink() (awaitsJob bool) {
 	sw := d.swarm
-	excess := sw.o.Store.Excess()
+	excess := d.cache.Excess()
 	if excess == 0 {
 		return false
 	}
@@ -61,6 +65,6 @@ func (d *diskShare) shrink() (awaitsJob bool) {
 			awaitsJob = true
 		}
 	}
-	sw.o.Store.LeaveRoomForUsers()
+	d.cache.LeaveRoomForUsers()
 	return awaitsJob
 }

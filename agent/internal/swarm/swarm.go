@@ -78,7 +78,7 @@ func New(o Options, blobs peer.Source) *Swarm {
 		Tasks: newTasks(o), Owner: noOwner{},
 	}
 	sw.ctx, sw.cancel = context.WithCancelCause(context.Background())
-	sw.disk = &diskShare{swarm: sw, wake: make(chan struct{}, 1)}
+	sw.disk = &diskShare{swarm: sw, cache: o.Store, wake: make(chan struct{}, 1)}
 	settings := image.Options{Store: o.Store, SpanSize: o.SpanSize, NoIndex: o.NoIndex, IndexLocation: o.IndexLocation, Tool: o.Tool, Log: o.Log}
 	sw.Node = cluster.New(cluster.Options{
 		Name: o.Name, Client: peer.NewClient(o.Network, o.Peer), Server: peer.NewServer(o.Network, blobs, o.Serve),

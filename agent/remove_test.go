@@ -1,0 +1,117 @@
+package agent_test
+
+import (
+	"context"
+	"slices"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/google/go-containerregistry/pkg/name"
+	"github.com/google/go-containerregistry/pkg/v1/empty"
+	"github.com/google/go-containerregistry/pkg/v1/mutate"
+	"github.com/google/go-containerregistry/pkg/v1/remote"
+	"github.com/muster-hpc/muster/agent"
+	"github.com/muster-hpc/muster/agent/control"
+	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/internal/sitepolicy"
+	"github.com/muster-hpc/muster/ztoc"
+)
+
+func TestWithdrawnPrefetchCanBeRemoved(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		j := newTimedJob(t, false)
+		j.prefetch(time.Minute)
+		_, err := j.controller.client.Unstage(t.Context(), control.UnstageRequest{Job: timedJobName, Announced: true, Over: true})
+		j.must(err)
+		time.Sleep(time.Minute)
+		results, err := j.controller.client.Remove(t.Context(), control.RemoveRequest{Images: []string{j.image}})
+		j.must(err)
+		if removed := slices.DeleteFunc(results, func(r control.Removal) bool { return len(r.Removed) == 0 }); len(removed) != len(j.nodes) {
+			t.Errorf("removed on %+v", removed)
+		}
+		j.must(j.proxy.Down())
+		for _, n := range j.nodes {
+			q := control.StageRequest{Job: "next", Image: j.image, Ready: control.Mounted, UID: -1, Here: true, NoMount: true}
+			r, err := n.client.Stage(t.Context(), q, nil)
+			if err != nil || r.Failed == 0 || r.Hosts[0].Offline {
+				t.Errorf("in an outage, %s takes the removed image for cached: %+v, %v", n.name, r, err)
+			}
+		}
+	})
+}
+
+func TestQueuedJobDoesNotOutliveABan(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		var isBanned atomic.Bool
+		w := newWorld(t, 1<<20)
+		nodes := w.mirrors(2, func(_ int, o *agent.Options) {
+			o.Scheduler = func(string) bool { return true }
+			o.Approve = func(context.Context, origin.Image, uint32) error {
+				if isBanned.Load() {
+					return sitepolicy.ErrRefused
+				}
+				return nil
+			}
+		})
+		q := control.StageRequest{Job: "queued", Image: w.image, Ready: control.Mounted, UID: -1, NoMount: true, Announce: true, Hosts: []string{"n0", "n1"}}
+		_, err := nodes[0].client.Stage(t.Context(), q, nil)
+		w.must(err)
+		time.Sleep(time.Minute)
+		isBanned.Store(true)
+		w.expectRemoval(nodes, w.image)
+		q.Announce, q.Here = false, true
+		for _, n := range nodes {
+			r, err := n.client.Stage(t.Context(), q, nil)
+			if err != nil || !strings.Contains(r.Hosts[0].Error, "policy.command") {
+				t.Errorf("%s: %+v, %v", n.name, r, err)
+			}
+		}
+	})
+}
+
+func (w *world) expectRemoval(nodes []*node, image string) {
+	w.t.Helper()
+	results, err := nodes[0].client.Remove(w.t.Context(), control.RemoveRequest{Images: []string{image, w.image + "-typo"}})
+	w.must(err)
+	for i, n := range nodes {
+		if r := results[i]; len(r.Removed) != 1 || !slices.Equal(r.Matched, []string{image}) || n.store.Present(w.layers[0]) > 0 {
+			w.t.Errorf("removing %s: %+v; %s has %d bytes", image, r, n.name, n.store.Present(w.layers[0]))
+		}
+	}
+}
+
+func TestShortLeasesImageCanBeRemoved(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		w := newWorld(t, 64<<20)
+		w.index()
+		nodes := w.mirrors(1, func(_ int, o *agent.Options) { o.FetchOn, o.Scheduler = false, func(string) bool { return true } })
+		w.markBusy("job", nodes[0])
+		img, leave := w.mustLease(nodes[0], noRoute{})
+		w.must(img.Config().Blobs.ReadAt(t.Context(), w.layers[0], make([]byte, 1<<20), 0, ztoc.Demand))
+		leave()
+		time.Sleep(time.Minute)
+		w.expectRemoval(nodes, w.image)
+	})
+}
+
+func TestMirroredImageCanBeRemovedByItsTagAndIndex(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		w := newWorld(t, 1<<20)
+		ref, err := name.ParseReference(w.direct, name.Insecure)
+		w.must(err)
+		img, err := remote.Image(ref, w.transport())
+		w.must(err)
+		index := mutate.AppendManifests(empty.Index, mutate.IndexAddendum{Add: img})
+		w.must(remote.WriteIndex(ref, index, w.transport()))
+		digest, err := index.Digest()
+		w.must(err)
+		nodes := w.mirrors(1, func(_ int, o *agent.Options) { o.Scheduler = func(string) bool { return true } })
+		for _, image := range []string{w.image, digest.String()} {
+			w.must(nodes[0].pull(t, w.image))
+			time.Sleep(5 * time.Minute)
+			w.expectRemoval(nodes, image)
+		}
+	})
+}
