@@ -1,6 +1,7 @@
 package report
 
 import (
+	"cmp"
 	"slices"
 	"strings"
 	"time"
@@ -52,6 +53,7 @@ func byAllocation(visits []*visit, spansOf func(*visit) []span) map[allocation][
 func charge(runs [][]*visit) {
 	chargeOwnWaits(slices.Concat(runs...))
 	chargeWaitsForPeers(runs)
+	chargeIdleNodes(runs)
 }
 
 // chargeOwnWaits takes the shares that agents have recorded, because only they see all jobs of a node. It divides the other waits in the
@@ -100,8 +102,38 @@ func chargeWaitsForPeers(runs [][]*visit) {
 		ofSlowest := fraction(longestWait(run))
 		for _, v := range run {
 			v.cost.forPeer = idle[v].Share().Seconds() * min(1, fraction(v), ofSlowest)
-			v.cost.forPeer += v.cost.start * float64(max(measured(v.Record).IdleNodes, 0))
 		}
+	}
+}
+
+// chargeIdleNodes adds the time in which a job's other nodes waited for its batch script, and not for a start of their own.
+func chargeIdleNodes(runs [][]*visit) {
+	starting := map[allocation]map[string][]span{} // by job, without a node, and then by node
+	jobOf := func(v *visit) allocation { return allocation{job: v.Job, uid: v.UID} }
+	for _, run := range runs {
+		allReady := slices.MaxFunc(run, func(a, b *visit) int { return cmp.Compare(a.end, b.end) }).end
+		for _, v := range run {
+			job, node := jobOf(v), v.State.Host
+			if starting[job] == nil {
+				starting[job] = map[string][]span{}
+			}
+			if v.asked {
+				starting[job][node] = append(starting[job][node], span{Start: v.start, End: allReady + int64(min(max(v.Waits.Reads, 0), maxOffset))})
+			}
+		}
+	}
+	for _, v := range slices.Concat(runs...) {
+		idle := float64(measured(v.Record).IdleNodes)
+		if idle <= 0 || len(v.own) == 0 {
+			continue
+		}
+		for node, spans := range starting[jobOf(v)] {
+			if node != v.State.Host {
+				counted, _ := interval.Split(v.own, interval.Union(spans))
+				idle -= length(counted) / length(v.own)
+			}
+		}
+		v.cost.forPeer += v.cost.start * max(idle, 0)
 	}
 }
 

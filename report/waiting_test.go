@@ -150,3 +150,20 @@ func TestOnlyAWholeDownloadIsMarked(t *testing.T) {
 		}
 	}
 }
+
+// A script on three nodes starts a server for 10 s, while a step starts a worker on the second node.
+func TestNodeWithItsOwnStartIsNotIdle(t *testing.T) {
+	stage, hosts := stageOf(2)
+	var records []control.Record
+	for i, idle := range []int{2, 0} {
+		c := &hosts[i].Records[0]
+		c.ID, c.Hosts, c.Image, c.Began = fmt.Sprint("job/", i), stage.Hosts[i:i+1], stage.Image, began
+		c.StartWait = &control.StartWait{Spans: []control.Phase{{End: 10 * second}}, IdleNodes: idle}
+		records = append(records, *c)
+	}
+	all, err := report.OfJob(records, hosts, 0)
+	if err != nil {
+		t.Fatal(err)
+	}
+	near(t, "waiting", all[0].Waiting+all[1].Waiting, 30)
+}
