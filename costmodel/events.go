@@ -11,6 +11,7 @@ import (
 	"strings"
 
 	"github.com/muster-hpc/muster/costmodel/internal/table"
+	"github.com/muster-hpc/muster/internal/runmark"
 )
 
 // What an [Event] pulled.
@@ -207,10 +208,12 @@ func WriteEvents(w io.Writer, events []Event) error {
 	return c.Error()
 }
 
-// Usable drops the events that say nothing: pulls of layers that were there already or that shared their host with others, and
+// Usable drops the events that say nothing: pulls of layers that the cluster had already or that shared their host with others, and
 // kubelet's events for pulls that muster has reported too.
 func Usable(events []Event) []Event {
-	return slices.DeleteFunc(withoutDuplicates(events), func(e Event) bool { return e.cached() || e.Concurrent > 1 || e.Strategy == conversion })
+	return slices.DeleteFunc(withoutDuplicates(events), func(e Event) bool {
+		return e.cached() || e.Concurrent > 1 || e.Strategy == conversion || strings.HasSuffix(e.Run, runmark.FromPeers)
+	})
 }
 
 func (e Event) cached() bool {

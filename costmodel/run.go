@@ -6,6 +6,8 @@ import (
 	"math"
 	"slices"
 	"strings"
+
+	"github.com/muster-hpc/muster/internal/runmark"
 )
 
 // A run is what the model knows of one pull of one image on one cluster. All but the observed part is known before it starts.
@@ -135,7 +137,7 @@ func mounting(strategy string) bool {
 // isUnindexed reports whether muster's mount has waited for the whole download. Reports mark such runs. The images that 'muster study'
 // stages never have an index, and only its run IDs contain the strategy.
 func (r *run) isUnindexed() bool {
-	return strings.HasSuffix(r.ID, "+no-index") || strings.Contains(r.ID, "/muster-mounted/")
+	return strings.HasSuffix(r.ID, runmark.NoIndex) || strings.Contains(r.ID, "/muster-mounted/")
 }
 
 // Lazy says which images a strategy that can mount images did mount: others it pulled after all.

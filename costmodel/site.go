@@ -6,6 +6,8 @@ import (
 	"math"
 	"slices"
 	"strings"
+
+	"github.com/muster-hpc/muster/internal/runmark"
 )
 
 // A load is what a run has asked of its registry.
@@ -67,6 +69,20 @@ func (m *Model) deliveries(kind func(*run) bool, from string) map[int]float64 {
 	return rates
 }
 
+// rateBehindReads returns the registry's rate in lazy starts that have waited for it, but at least proven. Without any, it returns 0.
+func (m *Model) rateBehindReads(proven float64) float64 {
+	var rates []float64
+	for _, l := range m.Runs {
+		if rate := runmark.OriginRateOf(l.ID); rate > 0 {
+			rates = append(rates, rate)
+		}
+	}
+	if len(rates) == 0 {
+		return 0
+	}
+	return max(proven, Quantile(rates, 0.75))
+}
+
 // marginalRate is the rate of a link that few and many pulls have shared. Each further pull adds its transfer to everybody's time,
 // while unpacking and latency stay the same and cancel out.
 func marginalRate(rates map[int]float64, few, many int) float64 {
@@ -86,6 +102,9 @@ func (s *Scenario) fitRegistry() []string {
 	rates, ofMuster := m.deliveries((*run).plain, s.Registry), m.deliveries(m.staged, s.Registry)[1]
 	if len(rates) == 0 {
 		if ofMuster == 0 || ofMuster > s.Parameters[ParamInflate].Low { // Indexing may have been the limit.
+			ofMuster = m.rateBehindReads(ofMuster)
+		}
+		if ofMuster == 0 {
 			return []string{"The model's data do not show the registry's total rate, so it is assumed; give --origin-rate."}
 		}
 		rates[1] = ofMuster

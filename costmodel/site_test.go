@@ -180,3 +180,25 @@ func TestFirstPullFollowsTheSitesReports(t *testing.T) {
 		}
 	}
 }
+
+func TestRegistrysRateComesOnlyFromItsOwnBytes(t *testing.T) {
+	var events []Event
+	for run, seconds := range map[string]float64{"1+origin=10000000": 60, "2+origin=10000000": 70, "3+from-peers": 30, "4+from-peers": 30} {
+		strategy := "muster-mounted"
+		if seconds == 30 {
+			strategy = "muster-complete"
+		}
+		events = append(events, Event{
+			Run: run, Strategy: strategy, Image: "app", Content: ContentApp, TotalBytes: 3e9, NewBytes: 3e9, ClusterNodes: 1, Node: "n", Pull: seconds,
+		})
+	}
+	m, err := Fit(events, "site")
+	if err != nil {
+		t.Fatal(err)
+	}
+	for _, strategy := range []string{StrategyFirst, StrategyRegistry} {
+		if got := estimateAtSite(t, m, 1).Outcome(strategy).Median.Mid; got < 300 || got > 400 {
+			t.Errorf("%s: 3 GB at 10 MB/s take %g s", strategy, got)
+		}
+	}
+}

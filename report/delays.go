@@ -66,6 +66,7 @@ func (r *Report) explain(by route, run, earlier, ofImage []*visit) {
 	e := explainer{r, by, run, longestWait(run), ofImage}
 	if r.Reads != nil {
 		r.Reads.Source = e.readSource()
+		r.originRate = e.originRate()
 	}
 	r.Delays = slices.Concat(e.lateStart(), e.earlierRun(earlier), e.start(), readDelay(r, by))
 	slices.SortStableFunc(r.Delays, func(a, b Delay) int { return cmp.Compare(b.Seconds, a.Seconds) })

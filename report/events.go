@@ -3,9 +3,11 @@ package report
 import (
 	"fmt"
 	"math"
+	"slices"
 
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/costmodel"
+	"github.com/muster-hpc/muster/internal/runmark"
 )
 
 // A Site is where events are from: what a report does not know.
@@ -22,8 +24,14 @@ func Events(r *Report, s Site) (events []costmodel.Event) {
 		strategy = "muster-" + control.PartPull
 	}
 	run := fmt.Sprintf("%s@%s", r.Stage, r.Began.UTC().Format("20060102T150405.000"))
-	if r.isUnindexed {
-		run += "+no-index"
+	fromOrigin := r.Bytes.Origin + r.SeedBytes
+	switch {
+	case slices.ContainsFunc(r.Hosts, func(h Host) bool { return h.Bytes.Peer > fromOrigin*3/2 }):
+		run += runmark.FromPeers
+	case r.isUnindexed:
+		run += runmark.NoIndex
+	case r.originRate > 0:
+		run += runmark.OriginRate(r.originRate)
 	}
 	for _, h := range r.done() {
 		if h.Took == 0 && h.ReadWait == 0 { // nobody has waited here, which a fit would take for a warm start

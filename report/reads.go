@@ -65,6 +65,14 @@ func (e explainer) readSource() string {
 	return sourceUnknown
 }
 
+// originRate returns the registry's rate if that has delayed the reads, and otherwise 0.
+func (e explainer) originRate() float64 {
+	if e.r.Reads.Source != sourceRegistry || e.r.Reads.Seconds < slowStart {
+		return 0
+	}
+	return rate(e.r.Bytes.Origin, e.most(func(v *visit) float64 { return (measured(v.Record).Fetching + v.Waits.Origin).Seconds() }))
+}
+
 // readDuringDownload reports whether the image was still arriving. Bytes that another job fetches meanwhile count as cached.
 func (v *visit) readDuringDownload() bool {
 	complete, _ := v.State.At(control.PointReady + string(control.Complete))

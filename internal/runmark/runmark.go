@@ -1,0 +1,30 @@
+// Package runmark defines the suffixes by which a report's run_id tells the cost model what the fixed columns of events cannot.
+package runmark
+
+import (
+	"fmt"
+	"strconv"
+	"strings"
+)
+
+const (
+	// NoIndex marks a mount that has waited for the whole download.
+	NoIndex = "+no-index"
+	// FromPeers marks a run that took much of the image from the nodes of other jobs.
+	FromPeers = "+from-peers"
+
+	originRate = "+origin="
+)
+
+// OriginRate marks a lazy start whose reads have waited for a registry that sent so many bytes per second.
+func OriginRate(rate float64) string { return fmt.Sprintf("%s%.0f", originRate, rate) }
+
+// OriginRateOf returns the argument of a run's OriginRate, or 0.
+func OriginRateOf(run string) float64 {
+	_, digits, _ := strings.Cut(run, originRate)
+	rate, err := strconv.ParseUint(digits, 10, 50)
+	if err != nil {
+		return 0
+	}
+	return float64(rate)
+}
