@@ -44,7 +44,10 @@ func (r *scriptReader) apptainer(at place, args []string) (place, []string) {
 func (r *scriptReader) apptainerStart(at place, c cmdline.Command) {
 	arg := c.ImageArg()
 	s := r.trace(r.apptainerImage(at, arg))
-	s.whole = s.whole || r.isOn(c, "unsquash")
+	if r.isOn(c, "unsquash") {
+		s.whole = true
+		r.job.note("With --unsquash, each container unpacks its image again; only one read per node is counted.")
+	}
 	if r.isOn(c, "disable-cache") && strings.Contains(arg, "://") {
 		r.job.note("Without Apptainer's cache, each container pulls its image again; only one pull per node is counted.")
 		r.use(at, s)

@@ -19,8 +19,9 @@ var (
 	// unread programs start containers in ways that this package does not follow.
 	unread = strings.Fields(`shifterimg ch-run udocker nextflow snakemake cwltool
 		miniwdl toil-cwl-runner toil-wdl-runner sbatch qsub bsub`)
-	copiers = strings.Fields(`cp mv ln rsync sbcast`)
-	shells  = strings.Fields(`sh bash dash ksh zsh`)
+	copiers     = strings.Fields(`cp mv ln rsync sbcast`)
+	downloaders = strings.Fields(`wget curl aws gsutil gcloud azcopy rclone s5cmd scp`)
+	shells      = strings.Fields(`sh bash dash ksh zsh`)
 
 	startsContainer = regexp.MustCompile(`\b(apptainer|singularity)\s.*\b(exec|run|shell|start)\s|\b(docker|podman(-hpc)?|enroot)\s+(run|start)\s|\bsrun\s.*--(container-)?image\b|\bmuster(\.image=|=\S*\{|\s+run\s)`)
 	shellCommand    = regexp.MustCompile(`^-[a-z]*c[a-z]*$`)
@@ -104,6 +105,9 @@ func (r *scriptReader) command(at place, c command) {
 			return
 		case isProgram && !at.container && slices.Contains(copiers, name):
 			r.copy(at, name, words)
+			return
+		case isProgram && slices.Contains(downloaders, name) && slices.ContainsFunc(words, origin.HasImageExtension):
+			r.job.skip("Line %d: the transfer of an image by %s is not counted.", at.line, name)
 			return
 		case mayBeProgram && name == "enroot":
 			r.enroot(at, words)

@@ -65,7 +65,7 @@ func (r *scriptReader) behind(at place, program string, args []string) place {
 		}
 		if ranks, err := strconv.Atoi(args[i+1]); err == nil && ranks > 0 && ranks < maxNodes {
 			at.nodes = min(at.nodes, ranks)
-			if slots, _ := strconv.Atoi(r.components[0]["ntasks-per-node"]); slots > 1 && (ranks-1)/slots+1 < min(at.nodes, r.job.Nodes) {
+			if slots := r.ranksPerNode(args); slots > 1 && (ranks-1)/slots+1 < min(at.nodes, r.job.Nodes) {
 				at.nodes, at.assumption = (ranks-1)/slots+1, program+" is assumed to fill one node after another"
 			}
 		}
@@ -73,6 +73,18 @@ func (r *scriptReader) behind(at place, program string, args []string) place {
 		at.launched, at.assumption = true, describe(program)+" is assumed to start the container on all nodes"
 	}
 	return at
+}
+
+var perNodeOption = regexp.MustCompile(`(?:^| )--?(?:npernode|ppn|perhost|N)[ =](\d+)|ppr:(\d+):node`)
+
+// ranksPerNode returns how many ranks an MPI launcher puts on a node, or 0 if that is unknown.
+func (r *scriptReader) ranksPerNode(args []string) int {
+	text := r.components[0]["ntasks-per-node"]
+	if m := perNodeOption.FindStringSubmatch(strings.Join(args, " ")); m != nil {
+		text = m[1] + m[2]
+	}
+	ranks, _ := strconv.Atoi(text)
+	return ranks
 }
 
 // step returns where srun runs its command, before any explicit node count is applied.
@@ -109,6 +121,9 @@ const assumedCPUs = 64
 
 // guessNodes returns the likely size of a job that does not state it, and the reason. It returns 0 if there is no guess.
 func (o options) guessNodes() (nodes int, reason string) {
+	if all, each := gpuCount(o["gpus"]), gpuCount(o["gpus-per-node"]); all > 0 && each > 0 {
+		return (all + each - 1) / each, "for its GPUs"
+	}
 	if o["ntasks"] == "" {
 		return 1, "as sbatch does by default"
 	}
@@ -118,4 +133,13 @@ func (o options) guessNodes() (nodes int, reason string) {
 		return 0, ""
 	}
 	return int(min(tasks, (tasks*cpus+assumedCPUs-1)/assumedCPUs)), "for its tasks on nodes with " + strconv.Itoa(assumedCPUs) + " CPUs"
+}
+
+// gpuCount reads [TYPE:]COUNT. It returns 0 for anything else.
+func gpuCount(text string) int {
+	n, err := strconv.ParseUint(text[strings.LastIndexByte(text, ':')+1:], 10, 20)
+	if err != nil {
+		return 0
+	}
+	return int(n)
 }
