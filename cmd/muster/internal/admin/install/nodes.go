@@ -4,8 +4,10 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"log/slog"
 	"slices"
 	"strings"
+	"sync/atomic"
 	"time"
 
 	"github.com/muster-hpc/muster/jobhooks/hostlist"
@@ -40,23 +42,38 @@ func JobNodes(ctx context.Context, uid uint32) (map[string]bool, error) {
 	return nodes, nil
 }
 
+// queueTimeout is below Slurm's default MessageTimeout, after which squeue fails as it does on a node that Slurm does not know.
+const queueTimeout = 8 * time.Second
+
+// A Queue asks Slurm which jobs are running.
+type Queue struct{ timedOut atomic.Pointer[time.Time] }
+
 // JobRuns reports whether one of a user's Slurm jobs is running or suspended on a node. The names are as the hooks give them. If Slurm
-// does not answer at once, the job may be running.
-func JobRuns(ctx context.Context, node string, uid uint32, names []string) bool {
+// does not answer, the job may be running.
+func (q *Queue) JobRuns(ctx context.Context, node string, uid uint32, names []string) bool {
 	slurm := findSlurmFiles("", "")
 	if !exists(slurm.Conf) || !slices.ContainsFunc(names, func(name string) bool { return strings.HasPrefix(name, "slurm-") }) {
 		return false
 	}
-	ctx, cancel := context.WithTimeout(ctx, 2*time.Second) // another job is waiting
+	if at := q.timedOut.Load(); at != nil && time.Since(*at) < time.Second { // a starting job asks about one stage after another
+		return true
+	}
+	ctx, cancel := context.WithTimeout(ctx, queueTimeout)
 	defer cancel()
-	jobs, _ := slurm.Run(ctx, "squeue", "--all", "--noheader", "--states=running,suspended", "--format=%A %U", "--nodelist="+node)
+	jobs, err := slurm.Run(ctx, "squeue", "--all", "--noheader", "--states=running,suspended", "--format=%A %U", "--nodelist="+node)
+	isUnreachable := err != nil && strings.Contains(jobs+err.Error(), "slurm_load_")
+	if ctx.Err() != nil || isUnreachable {
+		q.timedOut.Store(new(time.Now()))
+		slog.Warn("squeue does not answer, so the stages of jobs that may have ended keep their space", "jobs", names)
+		return true
+	}
 	for line := range strings.Lines(jobs) {
 		id, owner, _ := strings.Cut(strings.TrimSpace(line), " ")
 		if slices.Contains(names, "slurm-"+id) && owner == fmt.Sprint(uid) { // --user would fail where the node cannot look the user up
 			return true
 		}
 	}
-	return ctx.Err() != nil
+	return false
 }
 
 // PowerStates returns Slurm's nodes, by whether it keeps them powered up. Both lists are empty without Slurm.
