@@ -196,8 +196,9 @@ func TestRegistrysRateComesOnlyFromItsOwnBytes(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+	e := estimateAtSite(t, m, 1)
 	for _, strategy := range []string{StrategyFirst, StrategyRegistry} {
-		if got := estimateAtSite(t, m, 1).Outcome(strategy).Median.Mid; got < 300 || got > 400 {
+		if got := e.Outcome(strategy).Median.Mid; got < 300 || got > 400 {
 			t.Errorf("%s: 3 GB at 10 MB/s take %g s", strategy, got)
 		}
 	}

@@ -51,7 +51,7 @@ func (by route) lateStart() string {
 func (by route) prestage(image string) string {
 	switch {
 	case by.agentless:
-		return "ask the administrator for muster's agents, which can fetch it before the job"
+		return "ask the administrator to have muster's agents fetch it before the job"
 	case by.scheduler == "kubernetes":
 		return "add the image to the chart's prestage.images"
 	case isFile(image): // Suggest staging, because prestaging would read the file once for each node.

@@ -142,7 +142,7 @@ func TestPullOfABatchScript(t *testing.T) {
 func TestOnlyAWholeDownloadIsMarked(t *testing.T) {
 	for complete, want := range map[time.Duration]bool{11 * second: true, 100 * second: false} {
 		r := onOneNode(t, 1, func(_ int, c *control.Record) {
-			c.StartWait.Unindexed, c.State.Took = c.Image, 10*second
+			c.StartWait.Unindexed, c.State.Took, c.State.Bytes = c.Image, 10*second, control.Sources{Origin: 100e6}
 			c.State.Phases = []control.Phase{{Name: control.PointReady + string(control.Complete), Start: complete, End: complete}}
 		})[0]
 		if run := report.Events(r, report.Site{})[0].Run; strings.HasSuffix(run, "+no-index") != want {
@@ -166,4 +166,15 @@ func TestNodeWithItsOwnStartIsNotIdle(t *testing.T) {
 		t.Fatal(err)
 	}
 	near(t, "waiting", all[0].Waiting+all[1].Waiting, 30)
+}
+
+func TestEventsSayWhereTheImageCameFrom(t *testing.T) {
+	for want, bytes := range map[string]control.Sources{"+from-peers": {Peer: 100e6}, "+origin=5000000": {Origin: 100e6}} {
+		r := onOneNode(t, 1, func(_ int, c *control.Record) {
+			c.State.Bytes, c.Waits = bytes, control.Waits{Reads: 18 * second, Origin: 20 * second}
+		})[0]
+		if run := report.Events(r, report.Site{})[0].Run; !strings.HasSuffix(run, want) {
+			t.Errorf("%+v: %s", bytes, run)
+		}
+	}
 }
