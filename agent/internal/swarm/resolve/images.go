@@ -61,17 +61,23 @@ func (c *cachingRepository) Resolve(ctx context.Context, platform string) (origi
 
 func (c *cachingRepository) resolve(ctx context.Context, platform string) (img origin.Image, err error) {
 	ref := c.Reference()
+	var current ztoc.Digest
 	if known, ok := c.search.Image(ctx, ref); ok {
-		return c.confirm(ctx, known, platform)
+		img, current, err = c.confirm(ctx, known, platform)
+		if !errors.Is(err, errNotConfirmed) {
+			return img, err
+		}
 	}
 	if _, isServed := c.r.Catalog.ServedManifest(ref, ref.Digest); isServed || ref.IsLocal() || ref.IsFile() {
 		return c.r.resolveServed(ctx, c.Repository, platform)
 	}
-	c.search.Document(ctx, ref.String()+" "+platform, func(earlier []byte) (encoded []byte) {
+	c.search.Document(ctx, ref.String()+" "+platform+string(current), func(earlier []byte) (encoded []byte) {
 		img, err = image.DecodeImage(earlier, ref, platform)
-		if err == nil {
-			img, err = c.confirm(ctx, img, platform)
-		} else {
+		isDecoded := err == nil
+		if isDecoded {
+			img, _, err = c.confirm(ctx, img, platform)
+		}
+		if !isDecoded || errors.Is(err, errNotConfirmed) {
 			img, err = c.Repository.Resolve(ctx, platform)
 		}
 		if err == nil {
@@ -82,20 +88,23 @@ func (c *cachingRepository) resolve(ctx context.Context, platform string) (img o
 	return img, err
 }
 
-// confirm resolves the reference with one HEAD request if it still leads to a known image.
-func (c *cachingRepository) confirm(ctx context.Context, known origin.Image, platform string) (origin.Image, error) {
+var errNotConfirmed = errors.New("the reference may lead to another image")
+
+// confirm resolves the reference with one HEAD request if it still leads to a known image. Otherwise it returns errNotConfirmed, with
+// the current digest if the registry has told it.
+func (c *cachingRepository) confirm(ctx context.Context, known origin.Image, platform string) (origin.Image, ztoc.Digest, error) {
 	ref := c.Reference()
 	d, err := c.Digest(ctx, cmp.Or(string(ref.Digest), ref.Tag))
 	if errors.Is(err, origin.ErrUnreachable) || errors.Is(err, origin.ErrTooMany) {
-		return origin.Image{}, err
+		return origin.Image{}, "", err
 	}
 	if err == nil {
 		known, err = origin.Replay(ctx, c.Repository, d, platform, known)
 	}
-	if err == nil {
-		return known, nil
+	if err != nil {
+		return origin.Image{}, d, errNotConfirmed
 	}
-	return c.r.resolveServed(ctx, c.Repository, platform)
+	return known, d, nil
 }
 
 // Manifest shares the manifests of an image's attached indexes.
