@@ -18,7 +18,7 @@ import (
 // So it does for a pull if the last attempt has failed too, because the user may have a proxy that the agent lacks.
 func (r *Resolver) checkRegistry(ctx context.Context, q Request, repo origin.Repository) error {
 	ref := repo.Reference()
-	hasOnlyCopy := q.OwnCopy != "" && r.lastUse(q).Digest() == ""
+	hasOnlyCopy := q.OwnCopy != "" && r.lastUse(q).Digest() == "" && !r.hasOwnCopysVersion(q, ref)
 	failedBefore := q.ForCopy && r.unreachable.Has(ref.Registry)
 	if !hasOnlyCopy && !failedBefore {
 		return nil
@@ -27,6 +27,12 @@ func (r *Resolver) checkRegistry(ctx context.Context, q Request, repo origin.Rep
 		_, err := repo.Digest(ctx, cmp.Or(string(ref.Digest), ref.Tag))
 		return err
 	})
+}
+
+// hasOwnCopysVersion reports whether this node can start the caller's version without the registry.
+func (r *Resolver) hasOwnCopysVersion(q Request, ref origin.Reference) bool {
+	img, err := image.Cached(r.Image.Store, ref, q.Platform)
+	return err == nil && img.Digest == q.OwnCopy && len(r.missingLayers(img)) == 0 && r.usableOffline(q, img) && !q.ForCopy
 }
 
 // noteReachability remembers for an hour that a registry could not be reached, or forgets that.
