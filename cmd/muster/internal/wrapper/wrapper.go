@@ -176,6 +176,8 @@ func (c *call) checkUseful() error {
 	switch arg := c.ImageArg(); {
 	case c.Verb == "inspect":
 		return errors.New("inspect is left to the real program")
+	case c.Verb == "pull" && isRemote(arg) && !isDocker(arg):
+		return c.checkAgent()
 	case !c.Starts() && !isDocker(arg):
 		return errors.New("the source is not a docker:// image")
 	case isRemote(arg):
@@ -188,6 +190,17 @@ func (c *call) checkUseful() error {
 		return err
 	}
 	return c.checkSharing(file)
+}
+
+// checkAgent returns an error if muster would only download a finished SIF, as the real program does.
+func (c *call) checkAgent() error {
+	if err := c.loadConfig(); err != nil {
+		return err
+	}
+	if !c.opener.UsesAgent() {
+		return errors.New("the source is not a docker:// image, and there is no agent")
+	}
+	return nil
 }
 
 // configure reads the real program's settings and muster's.
