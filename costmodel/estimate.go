@@ -226,7 +226,8 @@ func Estimate(s Scenario) (Estimation, error) {
 		return Estimation{}, err
 	}
 	ps := s.pieces()
-	e := Estimation{Hosts: s.Hosts, Notes: s.predict(ps)}
+	e := Estimation{Hosts: s.Hosts, Notes: s.replaceRegistry()}
+	e.Notes = append(e.Notes, s.predict(ps)...)
 	if len(pulled(ps)) > 0 {
 		e.Notes = slices.Concat(e.Notes, s.fitRegistry(), s.Model.mixedRuntimes())
 		e.Notes = append(e.Notes, s.applyGivenRate(pulled(ps))...)

@@ -93,6 +93,39 @@ func marginalRate(rates map[int]float64, few, many int) float64 {
 // saturation is the share of its highest rate that a registry at its limit also delivers to half as many pulls.
 const saturation = 0.65
 
+// highestRates returns the highest of some deliveries, and the highest with at most half of the most pulls.
+func highestRates(rates map[int]float64) (seen, withHalf float64) {
+	most := slices.Max(slices.Collect(maps.Keys(rates)))
+	for pulls, rate := range rates {
+		seen = max(seen, rate)
+		if 2*pulls <= most {
+			withHalf = max(withHalf, rate)
+		}
+	}
+	return seen, withHalf
+}
+
+// replaceRegistry drops the times of a site's model if a much slower registry than the given one has limited them. It returns notes.
+func (s *Scenario) replaceRegistry() []string {
+	m, given := s.Model, s.Parameters[ParamOrigin]
+	if m == nil || m == Study() || given.Origin != Given {
+		return nil
+	}
+	rates := m.deliveries((*run).plain, s.Registry)
+	if len(rates) == 0 {
+		return nil
+	}
+	switch seen, withHalf := highestRates(rates); {
+	case given.Mid <= 4*seen: // as far as a fitted rate ranges
+	case withHalf >= saturation*seen:
+		s.Model = Study()
+		return []string{fmt.Sprintf("The model's pulls were limited by a registry of %.1f MB/s, so those of the built-in model are used.", seen/1e6)}
+	case withHalf == 0:
+		return []string{"Plain pulls keep their measured times. If --origin-rate stands for a faster registry than the model's, give --rate too."}
+	}
+	return nil
+}
+
 // fitRegistry replaces the assumed total rate of the registry by what a site's model shows, for all strategies alike. It returns notes.
 func (s *Scenario) fitRegistry() []string {
 	m, assumed := s.Model, s.Parameters[ParamOrigin]
@@ -110,13 +143,8 @@ func (s *Scenario) fitRegistry() []string {
 		rates[1] = ofMuster
 	}
 	counts := slices.Sorted(maps.Keys(rates))
-	most, seen, withHalf := slices.Max(counts), 0.0, 0.0
-	for _, pulls := range counts {
-		seen = max(seen, rates[pulls])
-		if 2*pulls <= most {
-			withHalf = max(withHalf, rates[pulls])
-		}
-	}
+	most := slices.Max(counts)
+	seen, withHalf := highestRates(rates)
 	// A pull also unpacks, so the link is faster than what was seen. If it has no limit in sight, the rate may grow with the hosts.
 	rate := Range{seen / 1.25, seen, max(2*seen, min(assumed.High, 2*seen*float64(s.Hosts)/float64(most)))}
 	verdict := "it may be faster"

@@ -183,7 +183,7 @@ func TestFirstPullFollowsTheSitesReports(t *testing.T) {
 
 func TestRegistrysRateComesOnlyFromItsOwnBytes(t *testing.T) {
 	var events []Event
-	for run, seconds := range map[string]float64{"1+origin=10000000": 60, "2+origin=10000000": 70, "3+from-peers": 30, "4+from-peers": 30} {
+	for run, seconds := range map[string]float64{"1+origin=10000000": 60, "2+origin=10000000": 70, "5": 65, "3+from-peers": 30, "4+from-peers": 30} {
 		strategy := "muster-mounted"
 		if seconds == 30 {
 			strategy = "muster-complete"
@@ -201,5 +201,19 @@ func TestRegistrysRateComesOnlyFromItsOwnBytes(t *testing.T) {
 		if got := e.Outcome(strategy).Median.Mid; got < 300 || got > 400 {
 			t.Errorf("%s: 3 GB at 10 MB/s take %g s", strategy, got)
 		}
+	}
+}
+
+func TestFasterRegistryHelpsPlainPullsToo(t *testing.T) {
+	m := siteModel(t, "harbor", map[int]float64{1: 4e6, 4: 1e6})
+	s := Scenario{Images: sequence(1, true, 1000, 1000, 1000), Hosts: 4, Model: m, Parameters: Defaults(m, "")}
+	s.Parameters.Give(ParamPrice, exactly(1), "")
+	s.Parameters.Give(ParamOrigin, exactly(1e9), "")
+	e, err := Estimate(s)
+	if err != nil {
+		t.Fatal(err)
+	}
+	if got := e.Outcome(StrategyRegistry).Median.Mid; got > 300 {
+		t.Errorf("a plain pull takes %g s, and took 3000 s behind the slow registry", got)
 	}
 }

@@ -55,7 +55,7 @@ nodes at once through --launch, or without it on this node only.`,
 	}
 	c.Flags().StringVarP(&s.Out, "output", "o", "", "directory for the results")
 	c.Flags().StringVar(&hosts, "hosts", "", "nodes that pull; by default this one")
-	c.Flags().StringVar(&s.Launch, "launch", "", "prefix that runs a command on a node: 'ssh {host}' or 'srun -N1 -w {host}'")
+	c.Flags().StringVar(&s.Launch, "launch", "", "prefix that runs a command on a node: 'ssh {host}' or 'srun -N1 -n1 -w {host}'")
 	c.Flags().StringSliceVar(&s.Strategies, "strategies", nil, "strategies to measure; by default all that are installed")
 	c.Flags().StringVar(&s.Instance, "instance", "unknown", "instance type to record in the events")
 	c.Flags().StringVar(&s.Experiment, "experiment", "study", "label for the events, such as the cluster's name")

@@ -81,7 +81,7 @@ func staggered(events []costmodel.Event) string {
 	for _, e := range events {
 		if e.Start > max(1, e.Pull/2) {
 			return fmt.Sprintf("In a run of %s, node %s began %s after the first, so the figures understate simultaneous pulls. "+
-				"Repeat the study inside an allocation of all its nodes, with synchronized clocks.", e.Strategy, e.Node, units.ExactSeconds(e.Start))
+				"Repeat the study inside an allocation of all its nodes, with synchronized clocks and a new --output.", e.Strategy, e.Node, units.ExactSeconds(e.Start))
 		}
 	}
 	return ""
