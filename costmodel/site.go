@@ -38,9 +38,8 @@ func (r *run) loadOf(pulls int, seconds float64) load {
 	return load{pulls, float64(pulls) * r.New / seconds}
 }
 
-// deliveries returns the total rates that a registry has delivered in runs of some kind, by the number of simultaneous pulls. If the
-// model has no run of that registry, all count.
-func (m *Model) deliveries(kind func(*run) bool, from string) map[int]float64 {
+// runsFrom returns the runs of some kind from a registry. If the model has none from there, all count.
+func (m *Model) runsFrom(kind func(*run) bool, from string) []learned {
 	runs := slices.DeleteFunc(slices.Clone(m.Runs), func(l learned) bool { return !kind(&l.run) })
 	elsewhere := func(l learned) bool {
 		return !strings.EqualFold(registry(l.Strategy), registry(from)) && Registry(l.Image) != from
@@ -48,6 +47,12 @@ func (m *Model) deliveries(kind func(*run) bool, from string) map[int]float64 {
 	if matching := slices.DeleteFunc(slices.Clone(runs), elsewhere); len(matching) > 0 {
 		runs = matching
 	}
+	return runs
+}
+
+// deliveries returns the total rates that a registry has delivered in runs of some kind, by the number of simultaneous pulls.
+func (m *Model) deliveries(kind func(*run) bool, from string) map[int]float64 {
+	runs := m.runsFrom(kind, from)
 	largest := map[int]float64{}
 	for i := range runs {
 		l := &runs[i]
@@ -70,9 +75,9 @@ func (m *Model) deliveries(kind func(*run) bool, from string) map[int]float64 {
 }
 
 // rateBehindReads returns the registry's rate in lazy starts that have waited for it, but at least proven. Without any, it returns 0.
-func (m *Model) rateBehindReads(proven float64) float64 {
+func (m *Model) rateBehindReads(from string, proven float64) float64 {
 	var rates []float64
-	for _, l := range m.Runs {
+	for _, l := range m.runsFrom(func(r *run) bool { return byMuster(r.Strategy) }, from) {
 		if rate := runmark.OriginRateOf(l.ID); rate > 0 {
 			rates = append(rates, rate)
 		}
@@ -81,6 +86,15 @@ func (m *Model) rateBehindReads(proven float64) float64 {
 		return 0
 	}
 	return max(proven, Quantile(rates, 0.75))
+}
+
+// rateBehindMuster returns the registry's rate if that has limited the model's runs of muster, and otherwise 0.
+func (s *Scenario) rateBehindMuster() float64 {
+	rate := s.Model.deliveries(s.Model.staged, s.Registry)[1]
+	if rate == 0 || rate > s.Parameters[ParamInflate].Low { // Indexing may have been the limit.
+		return s.Model.rateBehindReads(s.Registry, rate)
+	}
+	return rate
 }
 
 // marginalRate is the rate of a link that few and many pulls have shared. Each further pull adds its transfer to everybody's time,
@@ -111,14 +125,22 @@ func (s *Scenario) replaceRegistry() []string {
 	if m == nil || m == Study() || given.Origin != Given {
 		return nil
 	}
-	rates := m.deliveries((*run).plain, s.Registry)
-	if len(rates) == 0 {
-		return nil
+	seen := s.rateBehindMuster()
+	withHalf := seen
+	if rates := m.deliveries((*run).plain, s.Registry); len(rates) > 0 {
+		seen, withHalf = highestRates(rates)
 	}
-	switch seen, withHalf := highestRates(rates); {
-	case given.Mid <= 4*seen: // as far as a fitted rate ranges
+	switch {
+	case seen == 0, given.Mid <= 4*seen: // as far as a fitted rate ranges
 	case withHalf >= saturation*seen:
 		s.Model = Study()
+		delete(s.Parameters, paramSiteMount)
+		builtIn := Defaults(s.Model, s.Registry)
+		for _, name := range []string{ParamRate, ParamPullFactor, ParamGrowth} {
+			if s.Parameters[name].Origin != Given {
+				s.Parameters[name] = builtIn[name]
+			}
+		}
 		return []string{fmt.Sprintf("The model's pulls were limited by a registry of %.1f MB/s, so those of the built-in model are used.", seen/1e6)}
 	case withHalf == 0:
 		return []string{"Plain pulls keep their measured times. If --origin-rate stands for a faster registry than the model's, give --rate too."}
@@ -132,15 +154,12 @@ func (s *Scenario) fitRegistry() []string {
 	if m == nil || m == Study() || assumed.Origin != Assumed {
 		return nil
 	}
-	rates, ofMuster := m.deliveries((*run).plain, s.Registry), m.deliveries(m.staged, s.Registry)[1]
+	rates := m.deliveries((*run).plain, s.Registry)
 	if len(rates) == 0 {
-		if ofMuster == 0 || ofMuster > s.Parameters[ParamInflate].Low { // Indexing may have been the limit.
-			ofMuster = m.rateBehindReads(ofMuster)
-		}
-		if ofMuster == 0 {
+		rates[1] = s.rateBehindMuster()
+		if rates[1] == 0 {
 			return []string{"The model's data do not show the registry's total rate, so it is assumed; give --origin-rate."}
 		}
-		rates[1] = ofMuster
 	}
 	counts := slices.Sorted(maps.Keys(rates))
 	most := slices.Max(counts)

@@ -24,9 +24,8 @@ func Events(r *Report, s Site) (events []costmodel.Event) {
 		strategy = "muster-" + control.PartPull
 	}
 	run := fmt.Sprintf("%s@%s", r.Stage, r.Began.UTC().Format("20060102T150405.000"))
-	fromOrigin := r.Bytes.Origin + r.SeedBytes
 	switch {
-	case slices.ContainsFunc(r.Hosts, func(h Host) bool { return h.Bytes.Peer > fromOrigin*3/2 }):
+	case slices.ContainsFunc(r.Hosts, func(h Host) bool { return h.Bytes.Peer > r.Bytes.Origin*3/2 }):
 		run += runmark.FromPeers
 	case r.isUnindexed:
 		run += runmark.NoIndex

@@ -2,6 +2,7 @@ package jobspec
 
 import (
 	"cmp"
+	"path"
 	"regexp"
 	"slices"
 	"strconv"
@@ -80,6 +81,13 @@ var perNodeOption = regexp.MustCompile(`(?:^| )--?(?:npernode|ppn|perhost|N)[ =]
 // ranksPerNode returns how many ranks an MPI launcher puts on a node, or 0 if that is unknown.
 func (r *scriptReader) ranksPerNode(args []string) int {
 	text := r.components[0]["ntasks-per-node"]
+	isRuntime := func(arg string) bool {
+		_, isEngine := engines[path.Base(arg)]
+		return isEngine || slices.Contains([]string{"apptainer", "singularity", "muster", "enroot", "shifter"}, path.Base(arg)) || strings.Contains(arg, " ")
+	}
+	if i := slices.IndexFunc(args, isRuntime); i >= 0 { // the rest are not the launcher's options
+		args = args[:i]
+	}
 	if m := perNodeOption.FindStringSubmatch(strings.Join(args, " ")); m != nil {
 		text = m[1] + m[2]
 	}

@@ -86,6 +86,9 @@ func (r *scriptReader) convert(at place, ref, file string) {
 	if s.route == EachNodePulls && (onOneNode || r.job.Nodes == 1) {
 		s.route = Converted
 	}
+	if strings.HasPrefix(ref, "oras://") && s.route == Converted {
+		r.job.note(fmt.Sprintf("Line %d pulls a finished SIF. It is priced like a pull with a conversion, which takes longer.", at.line))
+	}
 	if at.conditional {
 		r.job.note(fmt.Sprintf("Line %d: the pull is assumed to happen. For a run that finds the file, name that file on the command line.", at.line))
 		at.conditional = false

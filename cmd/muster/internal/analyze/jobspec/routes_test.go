@@ -18,6 +18,7 @@ var routeExamples = []struct{ script, want, note string }{
 	{"srun apptainer run --unsquash a.sif", "a.sif 0 file whole", "unpacks its image again"},
 	{"wget http://localhost/a.sif\nsrun apptainer run a.sif", "a.sif 0 file", "by wget is not counted"},
 	{"#SBATCH --ntasks-per-node=8\nmpirun -np 6 --map-by ppr:1:node apptainer run a.sif", "a.sif 6 file", ""},
+	{"mpirun -np 6 apptainer exec a.sif solve -N 1000", "a.sif 6 file", ""},
 	{"mpirun -np 6 -npernode 2 apptainer run a.sif", "a.sif 3 file", "one node after another"},
 	{"srun apptainer build --sandbox /tmp/a a.sif\nsrun apptainer run /tmp/a", "a.sif 0 file whole", ""},
 	{"export APPTAINER_DISABLE_CACHE=1\napptainer run docker://a\nsrun apptainer run docker://a", "a 0", "pulls its image again"},

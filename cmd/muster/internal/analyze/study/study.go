@@ -129,6 +129,9 @@ func (s *Study) Run(ctx context.Context) ([]Row, error) {
 	if err := os.MkdirAll(s.Out, 0o755); err != nil {
 		return nil, input.Errorf("%v", err)
 	}
+	if s.finished > 0 {
+		fmt.Fprintf(s.Progress, "muster: %d pulls are taken from %s; to measure them again, give another --output\n", s.finished, s.Out)
+	}
 	if err := s.measure(ctx, s.pending); err != nil {
 		return nil, err
 	}
