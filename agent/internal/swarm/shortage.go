@@ -64,7 +64,9 @@ func publicName(q resolve.Request) string {
 
 // taken is what the job keeps from eviction. A command of root's uses the agent's cache, and has its own reservation there.
 func (s *space) taken() int64 {
-	if q := s.job.Request(); q.Leased && q.UID == 0 {
+	q := s.job.Request()
+	isRootsCommand := q.Leased && q.UID == 0
+	if isRootsCommand || s.job.inUse() { // a mount that was restored into a smaller cache has no reservation
 		return max(s.size.Load(), s.job.currentState().Present)
 	}
 	return s.size.Load()

@@ -62,7 +62,7 @@ func (q *Queue) JobRuns(ctx context.Context, node string, uid uint32, names []st
 	defer cancel()
 	jobs, err := slurm.Run(ctx, "squeue", "--all", "--noheader", "--states=running,suspended", "--format=%A %U", "--nodelist="+node)
 	isUnreachable := err != nil && strings.Contains(jobs+err.Error(), "slurm_load_")
-	if ctx.Err() != nil || isUnreachable {
+	if errors.Is(ctx.Err(), context.DeadlineExceeded) || isUnreachable {
 		q.timedOut.Store(new(time.Now()))
 		slog.Warn("squeue does not answer, so the stages of jobs that may have ended keep their space", "jobs", names)
 		return true
@@ -73,7 +73,7 @@ func (q *Queue) JobRuns(ctx context.Context, node string, uid uint32, names []st
 			return true
 		}
 	}
-	return false
+	return ctx.Err() != nil
 }
 
 // PowerStates returns Slurm's nodes, by whether it keeps them powered up. Both lists are empty without Slurm.
