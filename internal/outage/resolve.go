@@ -3,8 +3,10 @@ package outage
 import (
 	"context"
 	"fmt"
+	"slices"
 
 	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/ztoc"
 )
 
 // A Mode says what a caller does when the registry cannot confirm the cached version of an image.
@@ -68,4 +70,9 @@ func IsCurrent(ctx context.Context, repo origin.Repository, last origin.Image, p
 		defer cancel()
 	}
 	return origin.Revalidate(ctx, repo, last, platform)
+}
+
+// IsWanted reports whether an image is the one that a caller has already resolved its tag to. Without a digest, any is.
+func IsWanted(img origin.Image, d ztoc.Digest) bool {
+	return d == "" || d == img.Digest || d == img.IndexDigest || slices.ContainsFunc(img.Above, func(index []byte) bool { return d == ztoc.DigestOf(index) })
 }

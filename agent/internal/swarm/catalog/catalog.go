@@ -26,7 +26,7 @@ import (
 	"github.com/muster-hpc/muster/ztoc"
 )
 
-const maxImages = 300
+const maxImages = 2 * 300 // by tag and by digest
 
 // Options configure a Catalog.
 type Options struct {
@@ -84,6 +84,9 @@ func imageKey(ref origin.Reference, platform string) ztoc.Digest {
 
 // Add remembers a job's image, and the blob in which it arrived.
 func (c *Catalog) Add(img origin.Image, platform string, encoded ztoc.BlobRef) {
+	if !img.Ref.IsLocal() { // for nodes that know an older version of the tag
+		c.images.Add(imageKey(img.Ref.WithDigest(cmp.Or(img.IndexDigest, img.Digest)), platform), recent{img, encoded})
+	}
 	c.images.Add(imageKey(img.Ref, platform), recent{img, encoded})
 }
 

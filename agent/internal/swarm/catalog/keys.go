@@ -43,7 +43,7 @@ func (c *Catalog) Keys(running []ztoc.BlobRef) (keys []ztoc.Digest) {
 	for i, key := range resolved {
 		img, ok := c.images.Peek(key)
 		_, known := a.public[img.blob]
-		if isLatest := i == len(resolved)-1; isLatest || !known { // the latest job may still be checking
+		if isLatest := i >= len(resolved)-2; isLatest || !known { // the latest job may still be checking
 			a.public[img.blob] = ok && c.Authz.IsPublic(img.blob.Digest)
 		}
 		if a.public[img.blob] {

@@ -14,11 +14,12 @@ import (
 	"github.com/muster-hpc/muster/ztoc"
 )
 
-// checkRegistry fails a lease at once if its caller has a copy of the image, this node knows no version, and the registry is unavailable.
+// checkRegistry fails a lease at once if its caller has a copy of the image, this node knows no usable version, and the registry is unavailable.
 // So it does for a pull if the last attempt has failed too, because the user may have a proxy that the agent lacks.
 func (r *Resolver) checkRegistry(ctx context.Context, q Request, repo origin.Repository) error {
 	ref := repo.Reference()
-	hasOnlyCopy := q.OwnCopy != "" && r.lastUse(q).Digest() == "" && !r.hasOwnCopysVersion(q, ref)
+	needsRegistry := r.lastUse(q).Digest() == "" || q.Wanted != ""
+	hasOnlyCopy := r.hasOtherCopy(q) && needsRegistry && !r.hasOwnCopysVersion(q, ref)
 	failedBefore := q.ForCopy && r.unreachable.Has(ref.Registry)
 	if !hasOnlyCopy && !failedBefore {
 		return nil
@@ -27,6 +28,11 @@ func (r *Resolver) checkRegistry(ctx context.Context, q Request, repo origin.Rep
 		_, err := repo.Digest(ctx, cmp.Or(string(ref.Digest), ref.Tag))
 		return err
 	})
+}
+
+// hasOtherCopy reports whether the caller can start a version that this node has not given it last.
+func (r *Resolver) hasOtherCopy(q Request) bool {
+	return q.OwnCopy != "" && q.OwnCopy != r.lastUse(q).Digest()
 }
 
 // hasOwnCopysVersion reports whether this node can start the caller's version without the registry.

@@ -44,15 +44,28 @@ func (r *Resolver) DecodeImage(b []byte, q Request, p *Plan) (img origin.Image, 
 // a tag has and whether the user has access, and the cached documents must match that digest.
 type cachingRepository struct {
 	origin.Repository
-	r         *Resolver
-	search    untimedSearch
-	registry  string
-	needIndex bool
-	resolved  *origin.Image // set by Resolve
+	r           *Resolver
+	search      untimedSearch
+	registry    string
+	needIndex   bool
+	hasFallback bool          // the caller can start without this node, so it does not wait for a pull limit
+	resolved    *origin.Image // set by Resolve
 }
 
 func (c *cachingRepository) Resolve(ctx context.Context, platform string) (origin.Image, error) {
+	ctx, giveUp := context.WithCancelCause(ctx)
+	defer giveUp(nil)
+	if c.hasFallback {
+		ctx = origin.OnRetry(ctx, func(cause error) {
+			if errors.Is(cause, origin.ErrTooMany) {
+				giveUp(cause)
+			}
+		})
+	}
 	img, err := c.resolve(ctx, platform)
+	if cause := context.Cause(ctx); err != nil && errors.Is(cause, origin.ErrTooMany) {
+		return img, cause
+	}
 	if err == nil {
 		c.resolved = &img
 	}
@@ -67,6 +80,9 @@ func (c *cachingRepository) resolve(ctx context.Context, platform string) (img o
 		if !errors.Is(err, errNotConfirmed) {
 			return img, err
 		}
+	}
+	if img, ok := c.movedTo(ctx, current, platform); ok {
+		return img, nil
 	}
 	if _, isServed := c.r.Catalog.ServedManifest(ref, ref.Digest); isServed || ref.IsLocal() || ref.IsFile() {
 		return c.r.resolveServed(ctx, c.Repository, platform)
@@ -86,6 +102,19 @@ func (c *cachingRepository) resolve(ctx context.Context, platform string) (img o
 		return encoded
 	})
 	return img, err
+}
+
+// movedTo returns the image to which the registry has just resolved a tag, if another node has it. The digest may be empty.
+func (c *cachingRepository) movedTo(ctx context.Context, d ztoc.Digest, platform string) (origin.Image, bool) {
+	if d == "" {
+		return origin.Image{}, false
+	}
+	known, ok := c.search.Image(ctx, c.Reference().WithDigest(d))
+	if !ok {
+		return known, false
+	}
+	img, err := origin.Replay(ctx, c.Repository, d, platform, known)
+	return img, err == nil
 }
 
 var errNotConfirmed = errors.New("the reference may lead to another image")

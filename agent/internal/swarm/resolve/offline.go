@@ -85,8 +85,7 @@ func (r *Resolver) imageOptions(q Request) image.Options {
 	o := r.Image
 	o.LastDigest, o.Job = r.lastUse(q).Digest(), r.lastUse(q).Key
 	o.UsableOffline = func(img origin.Image) bool {
-		isWanted := q.Wanted == "" || q.Wanted == img.Digest || q.Wanted == img.IndexDigest
-		return r.usableOffline(q, img) && isWanted && !q.ForCopy // a pull needs a confirmed tag
+		return r.usableOffline(q, img) && outage.IsWanted(img, q.Wanted) && !q.ForCopy // a pull needs a confirmed tag
 	}
 	o.RefuseUnusable = true
 	return o

@@ -135,7 +135,7 @@ func (r *Resolver) resolve(ctx context.Context, q Request, originWait *stopwatch
 	accepted := ref != q.Image && r.Authz.ImagePublic(ref)
 	search := r.search(q)
 	peers := untimedSearch{search, originWait}
-	o.Repo = &cachingRepository{Repository: repo, r: r, search: peers, registry: registry, needIndex: q.Lazy}
+	o.Repo = &cachingRepository{Repository: repo, r: r, search: peers, registry: registry, needIndex: q.Lazy, hasFallback: r.hasOtherCopy(q)}
 	o.PeerIndexes = peers.Indexes
 	o.OnResolved = func(img origin.Image) error {
 		if err := r.checkLayers(ctx, q, repo, img); err != nil {
@@ -235,6 +235,10 @@ func (r *Resolver) authorize(q Request, ref string, found *image.Surveyed) (acce
 		return r.Authz.ImageAllowed(pinned(found.Image), q.UID)
 	}
 	r.Authz.AllowImage(pinned(found.Image), q.UID, q.Anonymous())
+	if untagged := found.Image; untagged.Ref.Tag != "" && !untagged.Ref.IsLocal() { // as the wrapper names it during an outage
+		untagged.Ref.Tag = ""
+		r.Authz.AllowImage(pinned(untagged), q.UID, q.Anonymous())
+	}
 	if ref != q.Image {
 		r.Authz.AllowImage(ref, q.UID, true)
 	}

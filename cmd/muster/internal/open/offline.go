@@ -3,6 +3,7 @@ package open
 import (
 	"context"
 	"strings"
+	"time"
 
 	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/origin"
@@ -53,6 +54,22 @@ func (s *start) ownCopy() ztoc.Digest {
 	if err == nil && s.isCached(last, s.options.Store) {
 		return last.Digest
 	}
+	return s.wrappersCopy()
+}
+
+// lastUsed returns the version that the user has last started, and since when. The wrapper starts its SIFs without this package.
+func (s *start) lastUsed() (ztoc.Digest, time.Time) {
+	mounted, resolved := s.lastUse.Since(), s.Apptainer.LastSince(s.name)
+	if s.StagedOnly && resolved.After(mounted) {
+		if version := s.wrappersCopy(); version != "" {
+			return version, resolved
+		}
+	}
+	return s.options.LastDigest, mounted
+}
+
+// wrappersCopy is like ownCopy, for Apptainer's cache alone.
+func (s *start) wrappersCopy() ztoc.Digest {
 	if record, cached := s.inApptainersCache(s.name); cached {
 		return record.Image.Digest
 	}

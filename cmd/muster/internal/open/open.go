@@ -158,7 +158,7 @@ func (p Opener) direct(ctx context.Context, name string, ref origin.Reference, o
 		return nil, err
 	}
 	o.Repo, o.Alone, o.PatientPrefetch = repo, p.BeforeFetch == nil, p.BeforeFetch != nil
-	o.UsableOffline = func(origin.Image) bool { return !p.Confirmed }
+	o.UsableOffline = func(img origin.Image) bool { return !p.Confirmed && outage.IsWanted(img, p.Wanted) }
 	o.RefuseUnusable = true
 	img, err := image.Open(ctx, o)
 	if err == nil {

@@ -169,7 +169,8 @@ func (s *start) fromAgent(ctx context.Context, way route) (*image.Image, func(),
 	if way == agentWithStep {
 		q.Hosts, q.Revision = s.launch.Nodes, revisionOf(s.launch, s.ref, o.Platform, s.version)
 	}
-	q.OwnCopy, q.LastUsed, q.LastUsedSince = s.ownCopy(), o.LastDigest, s.lastUse.Since()
+	q.OwnCopy = s.ownCopy()
+	q.LastUsed, q.LastUsedSince = s.lastUsed()
 	return s.lease(ctx, q, o)
 }
 

@@ -2,7 +2,6 @@ package wrapper
 
 import (
 	"context"
-	"fmt"
 	"net/http/httptrace"
 	"os"
 	"sync/atomic"
@@ -51,11 +50,13 @@ func (c *call) lookUpOrJoin(ctx context.Context, cache apptainer.Cache) (source,
 
 // warnOnce prints a sentence unless another task of the job step has done so. With a read-only home directory every task prints it,
 // because the outage may not affect the first node.
-func warnOnce(sentence string) {
+func warnOnce(sentence string) { tellOnce(open.PrintTo(os.Stderr), sentence) }
+
+func tellOnce(tell func(string), sentence string) {
 	l := launch.Current()
 	isFirst := jobswarm.ClaimNotice(launch.Launch{Job: l.Job}, l.Step+" "+sentence)
 	if isFirst {
-		fmt.Fprintln(os.Stderr, "muster:", sentence)
+		tell(sentence)
 	}
 }
 

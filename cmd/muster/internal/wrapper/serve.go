@@ -128,8 +128,8 @@ func (s *server) openImage(ctx context.Context, p tree.Presentation, notes io.Wr
 		return nil, errors.Join(errors.New("the image is not the version that was asked for"), img.Close())
 	}
 	isUnconfirmed := img.Offline && s.StagedOnly // otherwise the wrapper has confirmed the version, or has warned
-	if isUnconfirmed && !s.Silent && s.launch.IsFirstNode() {
-		s.opener.Notify(uri + ": " + outage.Warning)
+	if isUnconfirmed && !s.Silent {
+		tellOnce(s.opener.Notify, uri+": "+outage.Warning)
 	}
 	s.resolved = img.Resolved
 	if !known {

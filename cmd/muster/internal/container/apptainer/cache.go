@@ -11,6 +11,7 @@ import (
 	"runtime"
 	"slices"
 	"strings"
+	"time"
 
 	"github.com/google/renameio/v2"
 	"golang.org/x/sys/unix"
@@ -209,4 +210,13 @@ func (c Cache) Last(uri string) Entry {
 	}
 	names, _ := os.Readlink(c.linkOf(uri))
 	return Entry{c, strings.Fields(names)}
+}
+
+// LastSince returns when the result of Last has changed, or the zero time.
+func (c Cache) LastSince(uri string) time.Time {
+	info, err := os.Lstat(c.linkOf(uri))
+	if err != nil || c == "" {
+		return time.Time{}
+	}
+	return info.ModTime()
 }
