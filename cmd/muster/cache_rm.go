@@ -12,6 +12,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/muster-hpc/muster/agent/control"
+	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/cmd/muster/internal/tools/cache"
 	"github.com/muster-hpc/muster/jobhooks/hostlist"
@@ -65,6 +66,11 @@ func (a *app) removeHere(st *store.Store, args []string) error {
 func (a *app) removeOnNodes(ctx context.Context, images, nodes []string, everywhere bool) error {
 	if len(nodes) == 0 && !everywhere {
 		return usagef("--hosts names no node")
+	}
+	for i, name := range images { // the agents have another working directory
+		if ref, err := origin.ParseReference(origin.PreferFile(name, "")); err == nil && ref.IsLocal() {
+			images[i] = ref.String()
+		}
 	}
 	on, off := a.powerStates(ctx) // a node that is off may keep its disk
 	results, err := a.control.Remove(ctx, control.RemoveRequest{Images: images, Nodes: nodes, Expected: slices.Concat(on, off)})

@@ -15,7 +15,7 @@ import (
 func Find(images []store.Image, name string) (found []store.Image) {
 	ref, err := origin.ParseReference(name)
 	for _, im := range images {
-		if err == nil && knownAs(im, ref) {
+		if err == nil && KnownAs(im, ref) {
 			found = append(found, im)
 		}
 	}
@@ -37,8 +37,8 @@ func Find(images []store.Image, name string) (found []store.Image) {
 	return found
 }
 
-// knownAs reports whether im was opened by ref, or ref names its digest in a repository that it was opened from.
-func knownAs(im store.Image, ref origin.Reference) bool {
+// KnownAs reports whether im was opened by ref, or ref names its digest in a repository that it was opened from.
+func KnownAs(im store.Image, ref origin.Reference) bool {
 	return slices.ContainsFunc(append([]string{im.Reference}, im.Aliases...), func(name string) bool {
 		if name == ref.String() {
 			return true
@@ -63,5 +63,8 @@ func isSameFile(a, b origin.Reference) bool {
 		return false
 	}
 	a.File, b.File = hostpath.Real(a.File), hostpath.Real(b.File)
+	if b.Archive == "" { // a bare path means the file in any format
+		a.Archive = ""
+	}
 	return a.String() == b.String()
 }

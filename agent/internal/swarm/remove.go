@@ -79,11 +79,13 @@ func (sw *Swarm) handleRemove(_ context.Context, from string, names []string) (r
 	needed := map[string]bool{}
 	for _, j := range sw.Jobs() {
 		manifest, _ := j.resolved()
-		if manifest == "" || j.isIdle() {
+		if manifest == "" {
 			continue
 		}
-		needed[manifest.Hex()] = needed[manifest.Hex()] || j.Claimed()
-		if !slices.ContainsFunc(images, func(im store.Image) bool { return im.Key == manifest.Hex() }) { // it is still arriving
+		if j.Claimed() && !j.isIdle() {
+			needed[manifest.Hex()] = true
+		}
+		if !slices.ContainsFunc(images, func(im store.Image) bool { return im.Key == manifest.Hex() }) { // it is arriving, or its job has failed
 			images = append(images, store.Image{Key: manifest.Hex(), Reference: j.Request().Image})
 		}
 	}

@@ -2,13 +2,13 @@ package pullthrough
 
 import (
 	"encoding/json"
-	"slices"
 	"time"
 
 	"github.com/muster-hpc/muster/agent/internal/memo"
 	"github.com/muster-hpc/muster/agent/mirror"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/store"
+	"github.com/muster-hpc/muster/internal/cachedimage"
 	"github.com/muster-hpc/muster/ztoc"
 )
 
@@ -57,7 +57,11 @@ func (s *Source) recordImage(r mirror.Request, ref string, doc origin.Manifest) 
 	if old, err := s.Cache.Store.Image(im.Key); err == nil {
 		im = old // a job's record says more
 	}
-	hasName := im.Reference == reference || slices.Contains(im.Aliases, reference)
+	asked, _ := origin.ParseReference(reference) // the mirror has validated it
+	if name.tag != "" {
+		asked.Digest = ""
+	}
+	hasName := cachedimage.KnownAs(im, asked)
 	hasIndex := name.index == "" || name.index == im.IndexDigest
 	if hasName && hasIndex {
 		return

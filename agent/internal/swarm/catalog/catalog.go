@@ -11,6 +11,7 @@ package catalog
 import (
 	"cmp"
 	"context"
+	"slices"
 	"sync"
 
 	lru "github.com/hashicorp/golang-lru/v2"
@@ -22,6 +23,7 @@ import (
 	"github.com/muster-hpc/muster/agent/internal/swarm/cluster"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/store"
+	"github.com/muster-hpc/muster/internal/cachedimage"
 	"github.com/muster-hpc/muster/peer"
 	"github.com/muster-hpc/muster/ztoc"
 )
@@ -91,15 +93,26 @@ func (c *Catalog) Add(img origin.Image, platform string, encoded ztoc.BlobRef) {
 }
 
 // List records an image that was never mounted, so that the cache lists it and its layers are announced after a restart.
-// A mount's record knows more, and stays.
+// A mount's record knows more, and only gains the name.
 func (c *Catalog) List(img origin.Image) {
 	st, r := c.Cache.Store, store.Image{Key: img.Digest.Hex(), Reference: img.Ref.String(), IndexDigest: img.IndexDigest}
-	if _, err := st.Image(r.Key); err == nil {
+	old, err := st.Image(r.Key)
+	hasIndex := r.IndexDigest == "" || r.IndexDigest == old.IndexDigest
+	// KnownAs would resolve a file's path, on a file system that may hang.
+	hasName := old.Reference == r.Reference || slices.Contains(old.Aliases, r.Reference)
+	if !hasName && img.Ref.File == "" {
+		hasName = cachedimage.KnownAs(old, img.Ref)
+	}
+	if hasName && hasIndex {
 		return
 	}
 	for _, l := range img.Layers {
 		r.Blobs, r.Files = append(r.Blobs, l.Ref()), append(r.Files, layerindex.Trusted.File(l.Digest))
 		r.Files = append(r.Files, layerindex.Trusted.DigestsFile(l.Digest), layerindex.Repository(img.Ref).DigestsFile(l.Digest))
+	}
+	if err == nil {
+		old.Reference, old.IndexDigest = r.Reference, r.IndexDigest
+		r = old
 	}
 	if err := st.PutImage(r); err != nil {
 		c.Node.Log.Info("cannot list an image in the cache", "image", r.Reference, "cause", err)
