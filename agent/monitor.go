@@ -70,7 +70,8 @@ func (a *Agent) checkRoomForMounts() error {
 // CountRequest adds a registry request to the metrics. Use it as origin.Options.OnRequest.
 func (a *Agent) CountRequest(r origin.Request) {
 	a.monitor.CountRequest(r.Status)
-	if !r.Mirror && !errors.Is(r.Err, context.Canceled) { // the registry stands in for a failing mirror
+	leadsOn := r.Status/100 == 3 || r.Status == http.StatusUnauthorized // the next request decides
+	if !leadsOn && !r.Mirror && !errors.Is(r.Err, context.Canceled) {   // the registry stands in for a failing mirror
 		brokeOff := r.Kind == origin.KindBlob && r.Status < http.StatusMultipleChoices && r.Err != nil
 		a.monitor.CountOutcome(brokeOff || r.Status == 0 || r.Status >= http.StatusInternalServerError)
 	}

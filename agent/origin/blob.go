@@ -162,7 +162,7 @@ func (b *body) finish(err error) {
 		b.a.Body.Close()
 		b.a.done()
 	} else {
-		b.a.drop(err)
+		b.a.drop(markAbandoned(b.ctx, err))
 	}
 	b.a, b.w = nil, nil
 }

@@ -117,7 +117,7 @@ func (r *remote) send(ctx context.Context, e *endpoint, c *call, u *url.URL, sam
 		case preempted:
 			cause = errPreempted
 		}
-		a.rec.Err = cause
+		a.rec.Err = markAbandoned(ctx, cause)
 		a.done()
 		if ctx.Err() != nil || preempted {
 			return nil, cause
@@ -130,6 +130,16 @@ func (r *remote) send(ctx context.Context, e *endpoint, c *call, u *url.URL, sam
 	}
 	a.rec.Status, a.rec.Waited = resp.StatusCode, time.Since(a.t0)
 	return a, nil
+}
+
+// markAbandoned makes the error of a request match context.Canceled if the caller no longer wanted the response. A timeout stays as it is.
+func markAbandoned(ctx context.Context, err error) error {
+	cause := context.Cause(ctx)
+	isCancelled := cause != nil && errors.Is(err, cause) && !Unavailable(cause) && !errors.Is(cause, context.DeadlineExceeded)
+	if isCancelled || errors.Is(err, errPreempted) {
+		return fmt.Errorf("%w (%w)", err, context.Canceled)
+	}
+	return err
 }
 
 // A restartableTimer calls do when the time after has passed since begin, unless end is called first. The transport

@@ -156,7 +156,7 @@ func (e *endpoint) sendTokenRequest(ctx context.Context, q tokenRequest) (resp *
 		rec.Status, rec.Waited = resp.StatusCode, time.Since(begun)
 		body, err = io.ReadAll(io.LimitReader(resp.Body, maxToken+1))
 	}
-	rec.Bytes, rec.Duration, rec.Err = int64(len(body)), time.Since(begun), unwrapURLError(err)
+	rec.Bytes, rec.Duration, rec.Err = int64(len(body)), time.Since(begun), markAbandoned(r.Context(), unwrapURLError(err))
 	if err == nil && rec.Status >= 400 && !retryableStatus(rec.Status) {
 		rec.Err = ErrUnauthorized
 	}

@@ -53,8 +53,9 @@ down is listed as off, which is no failure.`,
 				return unsupported("the running agent (%s) is too old for --cluster; restart it", s.Version)
 			}
 			for i, n := range s.Nodes {
-				if n.State == control.NodeUnreachable && slices.Contains(off, n.Host) {
-					s.Nodes[i].State, s.Nodes[i].Problems = control.NodeOff, nil
+				isLeaving := n.State == control.NodeUnreachable || n.State == control.NodeDraining
+				if isLeaving && slices.Contains(off, n.Host) {
+					s.Nodes[i].State, s.Nodes[i].Problems, s.Nodes[i].Fault = control.NodeOff, nil, nil
 				}
 			}
 			if err := a.result(s, func(w io.Writer) { render.Cluster(w, s.Nodes) }); err != nil || a.json {

@@ -10,6 +10,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"slices"
 	"strconv"
 	"strings"
 	"syscall"
@@ -31,6 +32,11 @@ var ErrRefused = errors.New("refused by the site's policy.command")
 func IsRefusal(err error) bool {
 	return err != nil && strings.Contains(err.Error(), ErrRefused.Error())
 }
+
+const noAnswer = "did not answer"
+
+// IsFailure reports whether an image was refused because the command did not work.
+func IsFailure(err error) bool { return IsRefusal(err) && strings.Contains(err.Error(), noAnswer) }
 
 // A Question is what the command gets as its arguments. An image that is not from a registry has no digests.
 type Question struct {
@@ -70,7 +76,9 @@ func (q Question) Ask(ctx context.Context, command string) (reason string) {
 	case err == nil, errors.Is(err, exec.ErrWaitDelay): // it has left a helper, such as gpg-agent
 		return ""
 	case ctx.Err() != nil:
-		return fmt.Sprintf("%s did not answer within %v", command, Timeout)
+		return fmt.Sprintf("%s %s within %v", command, noAnswer, Timeout)
+	case slices.Contains([]int{-1, 126, 127}, cmd.ProcessState.ExitCode()): // it was killed, or it or its verifier cannot be executed
+		return fmt.Sprintf("%s %s: %s", command, noAnswer, cmp.Or(output.lastLine(), err.Error()))
 	}
 	return cmp.Or(output.lastLine(), err.Error())
 }

@@ -19,7 +19,7 @@ func (j *Job) fail(err error) {
 	}
 	log.Error("a stage failed", "job", j.ID, "image", q.Image, "cause", err)
 	event, outcome := "stage-failed", "failed"
-	if sitepolicy.IsRefusal(err) {
+	if sitepolicy.IsRefusal(err) && !sitepolicy.IsFailure(err) {
 		event, outcome = "refused", "refused"
 	}
 	log.Audit(event, "job", j.ID, "image", q.Image, "uid", q.UID, "cause", err.Error())
