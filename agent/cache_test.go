@@ -17,6 +17,7 @@ import (
 	"github.com/muster-hpc/muster/agent"
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/store"
+	"github.com/muster-hpc/muster/tests/registry"
 )
 
 // mountingNode starts an agent that mounts images. Exit code 7 stands for a full cache.
@@ -237,5 +238,19 @@ func TestStageIsKeptForAJobOnAnotherNode(t *testing.T) {
 			t.Errorf("running: %v; the next job: %q", running, next.Error)
 		}
 		w.unstage(n, "next")
+	}
+}
+
+func TestAbandonedDownloadGivesWay(t *testing.T) {
+	w, other := newWorld(t, 16<<20), newWorld(t, 1<<20, 4<<20)
+	n := w.mountingNode(w.size+other.size-1<<20, 0)
+	w.proxy.Inject(registry.Match{Ref: string(w.layers[0].Digest)}, -1, registry.Trickle(20_000))
+	ctx, cancel := context.WithCancel(t.Context())
+	go n.client.Stage(ctx, control.StageRequest{Image: w.image, Ready: control.Complete, UID: -1, Within: "slurm-900"}, nil)
+	w.until(func() bool { jobs := w.jobs(n); return len(jobs) == 1 && jobs[0].State.Phase == "fetch" })
+	cancel()
+	defer w.unstage(n, "next")
+	if next := w.mountAs(n, "next", other.image); next.Ready != control.Complete {
+		t.Error(next.Error)
 	}
 }

@@ -54,10 +54,17 @@ func (sw *Swarm) yielding(next resolve.Request) []*Job {
 			return true
 		}
 		age := time.Since(j.request.lastAsked())
-		return j.ID == next.ID() || !j.Progress.State().Done() || !mayYield(j.request.getOwner(), j.Request(), age, next)
+		return j.ID == next.ID() || j.mayBeAwaited() || !mayYield(j.request.getOwner(), j.Request(), age, next)
 	})
 	slices.SortFunc(jobs, func(a, b *Job) int { return a.request.lastAsked().Compare(b.request.lastAsked()) })
 	return jobs
+}
+
+// mayBeAwaited reports whether a job is unfinished, and reclaim could not tell that its command is gone.
+func (j *Job) mayBeAwaited() bool {
+	q := j.Request()
+	isTraceable := j.request.getOwner() == ownedByUser && q.Has(q.StagedOn) && j.space.size.Load() > 0
+	return !j.Progress.State().Done() && !isTraceable
 }
 
 // CanFreeSpace reports whether the next job may find images that give way to it.

@@ -79,7 +79,7 @@ func unmountedSize(jobs []*Job) (total int64) {
 // reclaimFor ends one job after Reserve has failed with err, and reports whether it did. It ends none if all would not be enough.
 func (s *space) reclaimFor(err error) bool {
 	j := s.job
-	candidates := slices.DeleteFunc(s.yielding(), func(other *Job) bool { return !other.inUse() })
+	candidates := slices.DeleteFunc(s.yielding(), func(other *Job) bool { return !other.inUse() && other.space.size.Load() == 0 })
 	var most int64
 	for _, other := range candidates {
 		most += 2*other.Progress.State().Total + metadataAllowance // seekable blobs can double it
