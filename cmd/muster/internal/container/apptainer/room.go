@@ -64,6 +64,13 @@ func (c Cache) CheckRoom(n int64) error {
 	return nil
 }
 
+// PrepareNote creates the file that NoteFailure needs, before other files can exhaust a quota on their number.
+func (c Cache) PrepareNote() {
+	if _, err := os.Lstat(c.RoomPath()); errors.Is(err, os.ErrNotExist) {
+		_ = os.WriteFile(c.RoomPath(), []byte(c.circumstances()), tryingMode) // CheckRoom tries again
+	}
+}
+
 // NoteFailure makes WasFull true if an optional write has failed for lack of space.
 func (c Cache) NoteFailure(err error) {
 	if IsFull(err) {
