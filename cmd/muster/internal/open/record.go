@@ -171,6 +171,10 @@ func (s *soloRecord) opened(img *image.Image) {
 		mark(control.PointIndexed, r.State.Took)
 	}
 	mark(control.PointReady+string(control.Mounted), r.State.Took)
+	isLazy := func(l image.LayerReport) bool { return l.Mode.Lazy() }
+	if w.Unindexed != "" && !slices.ContainsFunc(img.Layers, isLazy) {
+		mark(control.PointReady+string(control.Complete), r.State.Took)
+	}
 	s.endStart(w, "")
 }
 
