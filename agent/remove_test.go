@@ -120,7 +120,7 @@ func TestFailedStagesDataCanBeRemoved(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T) {
 		w := newWorld(t, 16<<20)
 		nodes := w.mirrors(1, func(_ int, o *agent.Options) { o.Scheduler = func(string) bool { return true } })
-		w.proxy.SetRate(1 << 20)
+		w.proxy.SetRate(400_000)
 		q := control.StageRequest{Job: "slow", Image: w.image, Ready: control.Complete, UID: -1, NoMount: true, Timeout: 10 * time.Second}
 		r, err := nodes[0].client.Stage(t.Context(), q, nil)
 		if err != nil || r.Failed == 0 || nodes[0].store.Present(w.layers[0]) == 0 {
