@@ -45,7 +45,6 @@ type export struct {
 func newExport(ctx context.Context, s source, st *store.Store, l launch.Launch) *export {
 	e := &export{ctx: ctx, source: s, store: st, launch: l, arrived: newArrivals()}
 	if s.hasEntry() {
-		s.Entry.Cache.PrepareNote()
 		e.begin(s.Entry.TryLock(ctx))
 	}
 	return e
@@ -55,13 +54,12 @@ func newExport(ctx context.Context, s source, st *store.Store, l launch.Launch) 
 func (e *export) begin(lock *apptainer.Lock, err error) {
 	e.contended = errors.Is(err, apptainer.ErrLocked)
 	if err != nil {
-		e.source.Entry.Cache.NoteFailure(err)
 		return
 	}
+	e.source.Entry.Cache.PrepareNote()
 	// Create the SIF's empty file before the container starts. A script may run "rm -r" on the cache as soon as its command
 	// ends, and that would fail if the background conversion added a file meanwhile.
 	if err := os.WriteFile(draftOf(lock), nil, sifMode); err != nil {
-		e.source.Entry.Cache.NoteFailure(err)
 		lock.Finish()
 		return
 	}

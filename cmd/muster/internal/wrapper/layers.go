@@ -107,16 +107,26 @@ func (w *layerWriter) begin(img origin.Image) {
 	}
 	w.pending = map[ztoc.Digest]pendingLayer{}
 	cache := w.source.Entry.Cache
+	isMissing := func(l origin.Descriptor) bool { return !isDocker(w.source.URI) || !cache.HasBlob(l.Ref()) }
+	if w.inBackground && cache.WasFull() && slices.ContainsFunc(img.Layers, isMissing) { // the quota may be on the number of files
+		w.err = apptainer.ErrWasFull
+		return
+	}
 	if isDocker(w.source.URI) {
 		w.err = errors.Join(cache.PutDocument(img.Config), cache.PutDocument(img.Manifest), cache.PutDocument(img.IndexManifest))
 	}
 	for _, l := range img.Layers {
 		_, isRepeated := w.pending[l.Digest]
-		if w.err == nil && !isRepeated && !(isDocker(w.source.URI) && cache.HasBlob(l.Ref())) {
+		if w.err == nil && !isRepeated && isMissing(l) {
 			w.err = w.add(l.Ref())
 		}
 	}
 	if !w.inBackground {
+		return
+	}
+	if apptainer.IsFull(w.err) {
+		cache.NoteFailure(w.err)
+		w.giveUp(w.err, (*apptainer.Partial).Remove)
 		return
 	}
 	var missing int64

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"slices"
 	"time"
 
 	"golang.org/x/sys/unix"
@@ -64,9 +65,10 @@ func (c Cache) CheckRoom(n int64) error {
 	return nil
 }
 
-// PrepareNote creates the file that NoteFailure needs, before other files can exhaust a quota on their number.
+// PrepareNote writes the file that NoteFailure needs, before other files can exhaust a quota on their number.
 func (c Cache) PrepareNote() {
-	if _, err := os.Lstat(c.RoomPath()); errors.Is(err, os.ErrNotExist) {
+	if !slices.ContainsFunc([]os.FileMode{tryingMode, failedMode, refusedMode}, c.hasMark) {
+		_ = os.Chmod(c.RoomPath(), tryingMode)
 		_ = os.WriteFile(c.RoomPath(), []byte(c.circumstances()), tryingMode) // CheckRoom tries again
 	}
 }
