@@ -248,9 +248,10 @@ func TestAbandonedDownloadGivesWay(t *testing.T) {
 	ctx, cancel := context.WithCancel(t.Context())
 	go n.client.Stage(ctx, control.StageRequest{Image: w.image, Ready: control.Complete, UID: -1, Within: "slurm-900"}, nil)
 	w.until(func() bool { jobs := w.jobs(n); return len(jobs) == 1 && jobs[0].State.Phase == "fetch" })
+	if next := w.mountAs(n, "next", other.image); next.Code != 7 {
+		t.Errorf("beside a waiting command: %+v", next)
+	}
 	cancel()
 	defer w.unstage(n, "next")
-	if next := w.mountAs(n, "next", other.image); next.Ready != control.Complete {
-		t.Error(next.Error)
-	}
+	w.until(func() bool { return w.mountAs(n, "next", other.image).Ready == control.Complete })
 }

@@ -143,6 +143,8 @@ func (g *gathering) follow(ctx context.Context, i int, start bool) {
 		var j *Job
 		j, err = g.swarm.Begin(g.o)
 		if err == nil {
+			j.waiters.Add(1)
+			defer j.waiters.Add(-1)
 			endWait := j.BeginWait(g.o)
 			defer endWait()
 		}

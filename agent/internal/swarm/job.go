@@ -39,7 +39,8 @@ type Job struct {
 	ranOwnCopy atomic.Bool           // see serveOwnCopy
 	stalled    atomic.Pointer[error] // see Stalled
 
-	awaitsOwner atomic.Bool // true while the job is blocked in awaitOwner
+	waiters     atomic.Int64 // calls of Stage on this node that have not returned
+	awaitsOwner atomic.Bool  // true while the job is blocked in awaitOwner
 
 	request    *request
 	resolution *resolve.Resolution

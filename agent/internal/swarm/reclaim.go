@@ -118,7 +118,7 @@ func (j *Job) isNeededHere() bool {
 	if slices.ContainsFunc(j.request.askingJobs(), isRunningSibling) {
 		return true
 	}
-	return j.request.hasLiveCaller() || procuse.Any(j.ctx, procuse.Query{UID: q.UID, Job: q.Within, Mounts: j.Consumer.Mounts()})
+	return j.waiters.Load() > 0 || j.request.hasLiveCaller() || procuse.Any(j.ctx, procuse.Query{UID: q.UID, Job: q.Within, Mounts: j.Consumer.Mounts()})
 }
 
 // isRunning reports whether a scheduler's hooks have begun a job on this node, and not ended it.

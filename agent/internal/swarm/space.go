@@ -69,7 +69,7 @@ func (s *space) reclaimWhileFull() {
 // unmountedSize adds up the images that were staged without a mount. They are not reserved, but a full disk cannot evict their open blobs.
 func unmountedSize(jobs []*Job) (total int64) {
 	for _, j := range jobs {
-		if s := j.Progress.State(); s.Mount == "" {
+		if s := j.Progress.State(); s.Mount == "" && j.space.size.Load() == 0 {
 			total += s.Total
 		}
 	}
