@@ -273,6 +273,9 @@ type retryKey struct{}
 // OnRetry returns a context whose requests call f with each error that is worth a retry, and with nil when the retry begins.
 // Optional requests do not.
 func OnRetry(ctx context.Context, f func(error)) context.Context {
+	if outer, ok := ctx.Value(retryKey{}).(func(error)); ok {
+		return context.WithValue(ctx, retryKey{}, func(cause error) { outer(cause); f(cause) })
+	}
 	return context.WithValue(ctx, retryKey{}, f)
 }
 

@@ -9,6 +9,7 @@ import (
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/cmd/muster/internal/container/apptainer"
+	"github.com/muster-hpc/muster/internal/outage"
 	"github.com/muster-hpc/muster/ztoc"
 )
 
@@ -51,7 +52,7 @@ func (s *start) ownCopy() ztoc.Digest {
 		return ""
 	}
 	last, err := cachedVersion(s.ref, s.options)
-	if err == nil && s.isCached(last, s.options.Store) {
+	if err == nil && outage.IsWanted(last, s.Wanted) && s.isCached(last, s.options.Store) {
 		return last.Digest
 	}
 	return s.wrappersCopy()
@@ -70,7 +71,7 @@ func (s *start) lastUsed() (ztoc.Digest, time.Time) {
 
 // wrappersCopy is like ownCopy, for Apptainer's cache alone.
 func (s *start) wrappersCopy() ztoc.Digest {
-	if record, cached := s.inApptainersCache(s.name); cached {
+	if record, cached := s.inApptainersCache(s.name); cached && outage.IsWanted(record.Image, s.Wanted) {
 		return record.Image.Digest
 	}
 	if s.StagedOnly && s.Apptainer.Last(s.name).Find() != "" {

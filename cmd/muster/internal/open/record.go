@@ -171,7 +171,7 @@ func (s *soloRecord) opened(img *image.Image) {
 		mark(control.PointIndexed, r.State.Took)
 	}
 	mark(control.PointReady+string(control.Mounted), r.State.Took)
-	isLazy := func(l image.LayerReport) bool { return l.Mode.Lazy() }
+	isLazy := func(l image.LayerReport) bool { return l.Mode.Lazy() && l.Mode != image.ModeKept }
 	if w.Unindexed != "" && !slices.ContainsFunc(img.Layers, isLazy) {
 		mark(control.PointReady+string(control.Complete), r.State.Took)
 	}

@@ -83,7 +83,7 @@ func (r *scriptReader) ranksPerNode(args []string) int {
 	text := r.components[0]["ntasks-per-node"]
 	isRuntime := func(arg string) bool {
 		_, isEngine := engines[path.Base(arg)]
-		return isEngine || slices.Contains([]string{"apptainer", "singularity", "muster", "enroot", "shifter"}, path.Base(arg)) || strings.Contains(arg, " ")
+		return isEngine || slices.Contains([]string{"apptainer", "singularity", "muster", "enroot", "shifter"}, path.Base(arg)) || slices.Contains(shells, path.Base(arg))
 	}
 	if i := slices.IndexFunc(args, isRuntime); i >= 0 { // the rest are not the launcher's options
 		args = args[:i]
