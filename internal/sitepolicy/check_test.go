@@ -20,3 +20,16 @@ func TestCheck(t *testing.T) {
 		}
 	}
 }
+
+func TestMissingVerifierIsAFailure(t *testing.T) {
+	command := filepath.Join(t.TempDir(), "policy")
+	for script, want := range map[string]bool{"no-such-verifier": true, "kill -9 $$": true, "echo unsigned; exit 1": false} {
+		if err := os.WriteFile(command, []byte("#!/bin/sh\n"+script), 0o700); err != nil {
+			t.Fatal(err)
+		}
+		var q Question
+		if err := q.Verdict(t.Context(), q.Ask(t.Context(), command)); !IsRefusal(err) || IsFailure(err) != want {
+			t.Errorf("%s: %v", script, err)
+		}
+	}
+}

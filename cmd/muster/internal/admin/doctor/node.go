@@ -15,6 +15,7 @@ import (
 	"github.com/muster-hpc/muster/cmd/muster/internal/cli/render"
 	"github.com/muster-hpc/muster/cmd/muster/internal/config"
 	"github.com/muster-hpc/muster/internal/hostpath"
+	"github.com/muster-hpc/muster/internal/sitepolicy"
 	"github.com/muster-hpc/muster/lazyfs"
 )
 
@@ -98,6 +99,10 @@ func (d *doctor) policy() {
 	info, err := os.Stat(command)
 	if err != nil || !info.Mode().IsRegular() || info.Mode()&0o001 == 0 {
 		d.add(fail, "policy", "install it with mode 755", "users cannot run policy.command %s, so their images are refused", command)
+		return
+	}
+	if err := sitepolicy.Check(command); err != nil {
+		d.add(fail, "policy", "give it a #! line with an installed interpreter, and LF line ends", "policy.command cannot run, so images are refused: %v", err)
 		return
 	}
 	d.ok("policy", "%s decides what may run", command)

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"regexp"
 	"slices"
 	"strings"
 	"sync/atomic"
@@ -42,8 +43,10 @@ func JobNodes(ctx context.Context, uid uint32) (map[string]bool, error) {
 	return nodes, nil
 }
 
-// queueTimeout is below Slurm's default MessageTimeout, after which squeue fails as it does on a node that Slurm does not know.
+// queueTimeout bounds how long a starting job waits to learn whether a stage gives way.
 const queueTimeout = 8 * time.Second
+
+var noAnswer = regexp.MustCompile(`slurm_load_|Unable to process configuration`)
 
 // A Queue asks Slurm which jobs are running.
 type Queue struct{ timedOut atomic.Pointer[time.Time] }
@@ -61,7 +64,7 @@ func (q *Queue) JobRuns(ctx context.Context, node string, uid uint32, names []st
 	ctx, cancel := context.WithTimeout(ctx, queueTimeout)
 	defer cancel()
 	jobs, err := slurm.Run(ctx, "squeue", "--all", "--noheader", "--states=running,suspended", "--format=%A %U", "--nodelist="+node)
-	isUnreachable := err != nil && strings.Contains(jobs+err.Error(), "slurm_load_")
+	isUnreachable := err != nil && noAnswer.MatchString(jobs+err.Error())
 	if errors.Is(ctx.Err(), context.DeadlineExceeded) || isUnreachable {
 		q.timedOut.Store(new(time.Now()))
 		slog.Warn("squeue does not answer, so the stages of jobs that may have ended keep their space", "jobs", names)

@@ -40,7 +40,7 @@ func (d *Daemon) checkPolicy() error {
 		return nil
 	}
 	if err := sitepolicy.Check(cfg.Policy.Command); err != nil {
-		return fmt.Errorf("policy.command cannot run, so all images are refused: %v; install it with mode 755", err)
+		return fmt.Errorf("policy.command cannot run, so all images are refused: %v; install it with mode 755, a #! line and LF line ends", err)
 	}
 	return nil
 }
