@@ -8,7 +8,10 @@ import (
 
 func TestJobMayRunUnlessSlurmDeniesIt(t *testing.T) {
 	dir := t.TempDir()
-	t.Setenv("PATH", dir+":"+os.Getenv("PATH"))
+	if err := os.Mkdir(dir+"/bin", 0o755); err != nil {
+		t.Fatal(err)
+	}
+	t.Setenv("PATH", dir+"/bin:"+os.Getenv("PATH"))
 	t.Setenv("SLURM_CONF", filepath.Join(dir, "slurm.conf"))
 	for script, want := range map[string]bool{
 		"echo 7 1000": true, "echo 7 1001; echo 8 1000": false, "sleep 2.5": false,
@@ -16,7 +19,7 @@ func TestJobMayRunUnlessSlurmDeniesIt(t *testing.T) {
 		"echo 'slurm_load_jobs error: Unable to contact slurm controller' >&2; exit 1": true,
 		"echo 'squeue: fatal: Unable to process configuration file' >&2; exit 1":       true,
 	} {
-		for name, text := range map[string]string{"slurm.conf": "", "squeue": "#!/bin/sh\n" + script} {
+		for name, text := range map[string]string{"slurm.conf": "", "bin/scontrol": "", "bin/squeue": "#!/bin/sh\n" + script} {
 			if err := os.WriteFile(filepath.Join(dir, name), []byte(text), 0o755); err != nil {
 				t.Fatal(err)
 			}

@@ -158,8 +158,10 @@ func (e Entry) ResumeBlob(ref ztoc.BlobRef) (_ *Partial, err error) {
 	}
 	p := &Partial{dir: filepath.Join(e.Cache.partialsDir(), ref.Digest.Hex(), writer), ref: ref}
 	for _, dir := range []string{e.Cache.partialsDir(), filepath.Dir(p.dir), p.dir} {
-		// Ignore the error: the directory usually exists already. If it cannot be created, opening the log fails below.
-		_ = os.Mkdir(dir, 0o700)
+		// The directory usually exists already. After other errors, opening the log fails below.
+		if err := os.Mkdir(dir, 0o700); IsFull(err) {
+			return nil, err
+		}
 	}
 	logFlags := os.O_WRONLY | os.O_CREATE | os.O_APPEND
 	// If the data file is gone, discard its log. A job that was killed after Commit may have left the log behind.
