@@ -2,6 +2,8 @@ package agent_test
 
 import (
 	"context"
+	"os"
+	"path/filepath"
 	"slices"
 	"strings"
 	"sync/atomic"
@@ -127,5 +129,23 @@ func TestFailedStagesDataCanBeRemoved(t *testing.T) {
 			t.Fatalf("%+v, %v", r, err)
 		}
 		w.expectRemoval(nodes, w.image)
+	})
+}
+
+func TestEvictedImagesTagIsRemoved(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		w := newWorld(t, 1<<20)
+		nodes := w.mirrors(1, func(_ int, o *agent.Options) { o.Scheduler = func(string) bool { return true } })
+		img, leave := w.mustLease(nodes[0], noRoute{})
+		leave()
+		time.Sleep(time.Minute)
+		key := img.Resolved.Digest.Hex()
+		w.must(os.Remove(filepath.Join(nodes[0].store.Dir(), "images", key)))
+		_, err := nodes[0].client.Remove(t.Context(), control.RemoveRequest{Images: []string{w.image}})
+		w.must(err)
+		w.must(w.proxy.Down())
+		if _, _, err := w.lease(nodes[0], control.StageRequest{Job: "next", Image: w.image}, noRoute{}); err == nil {
+			t.Error("the removed version starts in an outage")
+		}
 	})
 }

@@ -1,6 +1,7 @@
 package swarm
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"slices"
@@ -91,7 +92,11 @@ func (sw *Swarm) handleRemove(_ context.Context, from string, names []string) (r
 	}
 	for _, name := range names {
 		found := sw.findCached(images, name)
-		if len(found) > 0 {
+		evicted := sw.forgetEvicted(images, name)
+		if evicted != "" {
+			r.Removed = append(r.Removed, string(evicted))
+		}
+		if len(found) > 0 || evicted != "" {
 			r.Matched = append(r.Matched, name)
 		}
 		for _, im := range found {
@@ -123,6 +128,24 @@ func (sw *Swarm) endPrefetches(image ztoc.Digest) {
 			j.release()
 		}
 	}
+}
+
+// forgetEvicted deletes the tags of an image whose data is gone, and returns its digest, or "" if there were none. A slow registry would
+// otherwise make the node fall back on that version.
+func (sw *Swarm) forgetEvicted(cached []store.Image, name string) ztoc.Digest {
+	digest, _ := ztoc.ParseDigest(name)
+	if ref, err := origin.ParseReference(name); err == nil && !ref.IsLocal() {
+		img, _ := image.Cached(sw.o.Store, ref, "") // without it, a digest may still be known
+		digest = cmp.Or(digest, img.Digest, ref.Digest)
+	}
+	if digest == "" || len(cachedimage.Find(cached, string(digest))) > 0 {
+		return ""
+	}
+	wasKnown := sw.o.Store.RemoveRefsTo(digest)
+	if !wasKnown {
+		return ""
+	}
+	return digest
 }
 
 // findCached also finds an image by the digest of its image index, which the records of releases up to 0.3.0 lack.
