@@ -3,6 +3,7 @@ package catalog
 import (
 	"context"
 	"crypto/rand"
+	"sync"
 	"time"
 
 	"github.com/muster-hpc/muster/agent/internal/swarm/cluster"
@@ -34,9 +35,16 @@ func (s *Search) Document(ctx context.Context, name string, obtain func(earlier 
 		return
 	}
 	id, d := rand.Text(), &document{done: make(chan struct{})}
-	defer close(d.done)
+	publish := sync.OnceFunc(func() { close(d.done) })
+	defer publish()
 	c.documents.Put(id, d, time.Minute)
-	if content := obtain(s.earlierDocument(ctx, id, ztoc.DigestOf([]byte("document "+name)))); len(content) <= maxKeptDocument {
+	earlier := s.earlierDocument(ctx, id, ztoc.DigestOf([]byte("document "+name)))
+	if len(earlier) > 0 { // later resolvers verify it themselves, and need not wait until this one has
+		d.content = earlier
+		publish()
+	}
+	content := obtain(earlier)
+	if len(earlier) == 0 && len(content) <= maxKeptDocument {
 		d.content = content
 	}
 }
@@ -48,9 +56,9 @@ func (s *Search) earlierDocument(ctx context.Context, id string, key ztoc.Digest
 	giveUp := time.AfterFunc(n.Timeout/10, cancel)
 	defer giveUp.Stop()
 	pulls := n.JoinPulls(ctx, id, []ztoc.Digest{key})[key].Earlier
-	giveUp.Reset(n.Timeout)
+	giveUp.Reset(3 * n.Timeout) // a token, an index, a manifest and a configuration are fetched in turn
 	for _, p := range pulls {
-		if content, err := cluster.Ask(ctx, n, p.Node, awaitDocumentRPC, p.ID); err == nil {
+		if content, err := cluster.Call(ctx, n, p.Node, awaitDocumentRPC, p.ID); err == nil {
 			return content
 		}
 	}

@@ -11,23 +11,38 @@ import (
 	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/internal/swarm/authz"
 	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/internal/outage"
 	"github.com/muster-hpc/muster/ztoc"
 )
 
 // checkRegistry fails a lease at once if its caller has a copy of the image, this node knows no usable version, and the registry is unavailable.
-// So it does for a pull if the last attempt has failed too, because the user may have a proxy that the agent lacks.
+// So it does for a pull if the last attempt has failed too, because the user may have a proxy that the agent lacks, and for a
+// caller that has just found a new version.
 func (r *Resolver) checkRegistry(ctx context.Context, q Request, repo origin.Repository) error {
 	ref := repo.Reference()
 	needsRegistry := r.lastUse(q).Digest() == "" || q.Wanted != ""
 	hasOnlyCopy := r.hasOtherCopy(q) && needsRegistry && !r.hasOwnCopysVersion(q, ref)
 	failedBefore := q.ForCopy && r.unreachable.Has(ref.Registry)
-	if !hasOnlyCopy && !failedBefore {
+	isCallerFaster := q.Waited > 0 && q.Waited < quickLookup && r.hasUnwantedVersion(q, ref)
+	if !hasOnlyCopy && !failedBefore && !isCallerFaster {
 		return nil
 	}
 	return probe(ctx, func(ctx context.Context) error {
 		_, err := repo.Digest(ctx, cmp.Or(string(ref.Digest), ref.Tag))
 		return err
 	})
+}
+
+// quickLookup is the time within which a caller's own lookup shows that the registry is not merely slow.
+const quickLookup = time.Second
+
+// hasUnwantedVersion reports whether the caller has resolved the tag to another version than this node gave it last.
+func (r *Resolver) hasUnwantedVersion(q Request, ref origin.Reference) bool {
+	if q.Wanted == "" {
+		return false
+	}
+	last, err := image.Cached(r.Image.Store, ref.WithDigest(r.lastUse(q).Digest()), q.Platform)
+	return err == nil && !outage.IsWanted(last, q.Wanted)
 }
 
 // hasOtherCopy reports whether the caller can start a version that this node has not given it last.

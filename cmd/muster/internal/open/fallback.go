@@ -25,6 +25,8 @@ func (s *start) fallback(img *image.Image) string {
 		return sentence
 	case sentence != "" && s.needsSource(img):
 		return sentence
+	case s.agentErr != nil && s.IsInApptainersCache(img.Resolved): // no index would have saved a download
+		return ""
 	}
 	return img.Fallback
 }
