@@ -255,3 +255,20 @@ func TestAbandonedDownloadGivesWay(t *testing.T) {
 	defer w.unstage(n, "next")
 	w.until(func() bool { return w.mountAs(n, "next", other.image).Ready == control.Complete })
 }
+
+func TestDownloadOutsideJobsGivesWay(t *testing.T) {
+	w, other := newWorld(t, 16<<20), newWorld(t, 1<<20, 4<<20)
+	n := w.mountingNode(w.size+other.size-1<<20, 0)
+	w.proxy.Inject(registry.Match{Ref: string(w.layers[0].Digest)}, -1, registry.Trickle(20_000))
+	ended := make(chan error, 1)
+	go func() { _, _, err := w.lease(n, control.StageRequest{Image: w.image}, nil); ended <- err }()
+	w.until(func() bool { jobs := w.jobs(n); return len(jobs) == 1 && jobs[0].State.Phase == "fetch" })
+	defer w.unstage(n, "slurm-2")
+	next := w.stage(n, 1, func(q *control.StageRequest) { q.Job, q.Image, q.NoMount, q.Here = "slurm-2", other.image, false, true }).Hosts[0]
+	if next.Error != "" {
+		t.Fatal(next.Error)
+	}
+	if err := <-ended; err == nil || !strings.Contains(err.Error(), "needs its space") {
+		t.Errorf("the command is told: %v", err)
+	}
+}

@@ -122,9 +122,8 @@ func (s *space) unreserveOutsideJobs(err error) bool {
 	}
 	var most int64
 	for _, other := range s.job.swarm.Jobs() {
-		state, size := other.Progress.State(), other.space.size.Load()
-		isSettled := other.traits().Leased && state.Done() && state.Present >= state.Total
-		if !isSettled || size == 0 {
+		size := other.space.size.Load()
+		if !other.traits().Leased || size == 0 {
 			continue
 		}
 		if theirs := other.Request(); !hasDefaultName(theirs) && !procuse.HasEnded(s.job.ctx, theirs.Job) {
@@ -132,12 +131,25 @@ func (s *space) unreserveOutsideJobs(err error) bool {
 		}
 		most += size + metadataAllowance
 		if full.Taken+full.Need-most <= full.Quota {
-			other.space.release()
-			return true
+			return other.space.giveUp()
 		}
 	}
 	return false
 }
+
+// giveUp ends the reservation of a lease, and reports whether it did. An unfinished download would go on filling the cache, so it ends too.
+func (s *space) giveUp() bool {
+	if state := s.job.Progress.State(); !state.Done() || state.Present < state.Total {
+		s.job.cancel(errDisplaced)
+		if err := s.job.swarm.End(s.job); err != nil {
+			return false
+		}
+	}
+	s.release()
+	return true
+}
+
+var errDisplaced = fmt.Errorf("%w: a job needs its space in the agent's cache", errUnstaged)
 
 // freeIdleSpace removes the oldest idle image, and reports whether there was one.
 func (sw *Swarm) freeIdleSpace() bool {

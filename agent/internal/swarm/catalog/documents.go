@@ -58,7 +58,7 @@ func (s *Search) earlierDocument(ctx context.Context, id string, key ztoc.Digest
 	pulls := n.JoinPulls(ctx, id, []ztoc.Digest{key})[key].Earlier
 	giveUp.Reset(3 * n.Timeout) // a token, an index, a manifest and a configuration are fetched in turn
 	for _, p := range pulls {
-		if content, err := cluster.Call(ctx, n, p.Node, awaitDocumentRPC, p.ID); err == nil {
+		if content, err := cluster.Ask(ctx, n, p.Node, awaitDocumentRPC, p.ID); err == nil {
 			return content
 		}
 	}
