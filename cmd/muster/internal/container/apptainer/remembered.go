@@ -45,3 +45,13 @@ func RememberedCaches(jobRecords string) (all []Cache) {
 	}
 	return all
 }
+
+// DefaultCaches returns the caches that starts use unless a variable chooses another. They may not exist.
+func DefaultCaches() (all []Cache) {
+	for _, s := range []Site{{}, {Singularity: true}} {
+		if dir := s.configDir(); dir != "" {
+			all = append(all, Cache(filepath.Join(dir, "cache")))
+		}
+	}
+	return all
+}

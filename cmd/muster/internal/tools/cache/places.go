@@ -56,10 +56,16 @@ func (l *Listing) FindPlaces(jobRecords string, isByFlag bool) {
 		dir := fmt.Sprint(tmp, "/muster-", os.Geteuid())
 		add(Place{Dir: dir, Command: clean + " --store-dir " + quote(dir)})
 	}
+	if home, err := os.UserHomeDir(); err == nil { // from before XDG_CACHE_HOME was set
+		dir := filepath.Join(home, ".cache", "muster")
+		if _, err := os.Stat(filepath.Join(dir, "blobs")); err == nil {
+			add(Place{Dir: dir, Command: clean + " --store-dir " + quote(dir)})
+		}
+	}
 	for _, c := range apptainer.FindCaches() {
 		add(Place{Dir: string(c), Command: c.Program() + " cache clean", Full: c.WasFull()})
 	}
-	for _, c := range apptainer.RememberedCaches(jobRecords) {
+	for _, c := range slices.Concat(apptainer.RememberedCaches(jobRecords), apptainer.DefaultCaches()) {
 		program := "apptainer"
 		if _, err := exec.LookPath(program); err != nil {
 			program = "singularity" // Apptainer has this name too
