@@ -62,9 +62,11 @@ func (sw *Swarm) yielding(next resolve.Request) []*Job {
 
 // mayBeAwaited reports whether a job is unfinished, and reclaim could not tell that its command is gone.
 func (j *Job) mayBeAwaited() bool {
-	q := j.Request()
-	isTraceable := j.request.getOwner() == ownedByUser && q.Has(q.StagedOn) && j.space.size.Load() > 0
-	return !j.Progress.State().Done() && !isTraceable
+	q, owner := j.Request(), j.request.getOwner()
+	hasStarter := owner == ownedByUser && q.Has(q.StagedOn)
+	isTraceable := hasStarter || owner == ownedByStep
+	isCandidate := isTraceable && j.space.size.Load() > 0
+	return !j.Progress.State().Done() && !isCandidate
 }
 
 // CanFreeSpace reports whether the next job may find images that give way to it.
