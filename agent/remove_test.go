@@ -149,3 +149,11 @@ func TestEvictedImagesTagIsRemoved(t *testing.T) {
 		}
 	})
 }
+
+func TestIdleMountsImageIsRemovedAtOnce(t *testing.T) {
+	w := newWorld(t, 1<<20)
+	n := w.mountingNode(64<<20, time.Hour, func(o *agent.Options) { o.Scheduler = func(string) bool { return true } })
+	w.mountAs(n, "job", w.image)
+	w.unstage(n, "job")
+	w.expectRemoval([]*node{n}, w.image)
+}

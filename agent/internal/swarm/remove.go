@@ -171,8 +171,13 @@ func (sw *Swarm) removeUnused(im store.Image) bool {
 	}
 	_ = sw.o.Store.Unpin(im.Key) // otherwise the image stays
 	gone := sw.o.Store.RemoveUnused(im.Key)
+	hadIdle := sw.Owner.AnyIdle()
 	for !gone && sw.Owner.AnyIdle() {
 		sw.Owner.RemoveOldestIdle()
+		gone = sw.o.Store.RemoveUnused(im.Key)
+	}
+	for began := time.Now(); !gone && hadIdle && time.Since(began) < stepExitWait; { // a mount's server closes its blobs as it exits
+		time.Sleep(stepExitWait / 10)
 		gone = sw.o.Store.RemoveUnused(im.Key)
 	}
 	return gone

@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"os"
+	"syscall"
 
 	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/origin"
@@ -23,11 +24,21 @@ func (p Opener) Approve(ctx context.Context, job string, q sitepolicy.Question) 
 	// A job's ID comes back after a requeue, and on another cluster with the same home directory.
 	run := launch.Environment(os.Environ()).Matching("SLURM_RESTART_COUNT", "SLURM_CLUSTER_NAME", "SLURM_JOB_START_TIME")
 	subject := fmt.Sprintln(command, q, run)
-	if version, err := hostpath.VersionOf(q.Name); err == nil && q.Digest == "" && !version.IsDir() { // the job may replace a file
-		subject += version.OnAllNodes(hostpath.StepKey)
+	if q.Digest == "" { // the job may replace a file or a directory
+		subject += identityOf(q.Name)
 	}
 	reason := jobswarm.Once(ctx, job, subject, sitepolicy.Timeout, func() string { return q.Ask(ctx, command) })
 	return q.Verdict(ctx, reason)
+}
+
+// identityOf changes if a path leads to another version of a file, or to another directory.
+func identityOf(path string) string {
+	if version, err := hostpath.VersionOf(path); err == nil && !version.IsDir() {
+		return version.OnAllNodes(hostpath.StepKey)
+	}
+	var dir syscall.Stat_t
+	_ = syscall.Stat(path, &dir) // a URL has no identity
+	return fmt.Sprint(dir.Ino)
 }
 
 // approver returns a value for image.Options.OnResolved. l may be nil.
