@@ -85,6 +85,9 @@ func (sw *Swarm) handleAnnounce(_ context.Context, from string, q resolve.Reques
 	if !sw.o.Scheduler(from) || !q.Has(sw.o.Name) {
 		return struct{}{}, fmt.Errorf("%w: %s announces a job on %s", peer.ErrDenied, from, sw.o.Name)
 	}
+	if err := sw.o.Images(q.Image); err != nil { // the job's own request reports it
+		return struct{}{}, nil
+	}
 	q.Announced, q.Secret = true, nil
 	_, err := sw.Begin(q)
 	return struct{}{}, err

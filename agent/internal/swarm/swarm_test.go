@@ -208,6 +208,14 @@ func TestAnnouncedJobIsNotDelivered(t *testing.T) {
 	s.owners[1].expect(t)
 }
 
+func TestNodeDoesNotPrefetchFromAnExcludedRegistry(t *testing.T) {
+	s := newSite(t)
+	s.nodes[1].o.Images = func(string) error { return errors.New("not among agent.registries") }
+	s.request.Announce, s.request.Hosts = true, s.request.Hosts[1:]
+	s.stage(t, control.Caller{})
+	s.expectJobs(t, 0)
+}
+
 func TestLeaseEndsWithItsCall(t *testing.T) {
 	s := newSite(t)
 	s.request.Hosts = nil
