@@ -109,18 +109,19 @@ func (s *space) awaitOwnCommand() bool {
 	return false
 }
 
-// unreserveOutsideJobs lets a scheduler's job evict the image of one command that runs outside any job or has outlived its own,
-// and reports whether there was one.
-// That command goes on, with its own cache and the registry. None loses its reservation if all would not be enough for err.
+// unreserveOutsideJobs lets a scheduler's job evict the images of commands that run outside any job or have outlived their own,
+// and reports whether there were any.
+// They go on, with their own caches and the registry. None loses its reservation if all would not be enough for err.
 func (s *space) unreserveOutsideJobs(err error) bool {
 	full, isQuota := errors.AsType[*store.FullError](err)
 	q := s.job.Request()
 	isOfTask := q.Here && !hasDefaultName(q)
 	isInJob := isOfTask || q.Within != ""
-	if !isQuota || !isInJob {
+	if !isQuota || !isInJob || s.job.ctx.Err() != nil {
 		return false
 	}
 	var most int64
+	var chosen []*Job
 	for _, other := range s.job.swarm.Jobs() {
 		size := other.space.size.Load()
 		if !other.traits().Leased || size == 0 {
@@ -129,24 +130,24 @@ func (s *space) unreserveOutsideJobs(err error) bool {
 		if theirs := other.Request(); !hasDefaultName(theirs) && !procuse.HasEnded(s.job.ctx, theirs.Job) {
 			continue
 		}
-		most += size + metadataAllowance
+		most, chosen = most+size+metadataAllowance, append(chosen, other)
 		if full.Taken+full.Need-most <= full.Quota {
-			return other.space.giveUp()
+			for _, j := range chosen { // all at once, because their commands soon ask again
+				j.space.giveUp()
+			}
+			return true
 		}
 	}
 	return false
 }
 
-// giveUp ends the reservation of a lease, and reports whether it did. An unfinished download would go on filling the cache, so it ends too.
-func (s *space) giveUp() bool {
+// giveUp ends the reservation of a lease. An unfinished download would go on filling the cache, so it ends too.
+func (s *space) giveUp() {
 	if state := s.job.Progress.State(); !state.Done() || state.Present < state.Total {
 		s.job.cancel(errDisplaced)
-		if err := s.job.swarm.End(s.job); err != nil {
-			return false
-		}
+		_ = s.job.swarm.End(s.job) // the lease ends it too
 	}
 	s.release()
-	return true
 }
 
 var errDisplaced = fmt.Errorf("%w: a job needs its space in the agent's cache", errUnstaged)

@@ -60,6 +60,7 @@ func (e *export) begin(lock *apptainer.Lock, err error) {
 	// Create the SIF's empty file before the container starts. A script may run "rm -r" on the cache as soon as its command
 	// ends, and that would fail if the background conversion added a file meanwhile.
 	if err := os.WriteFile(draftOf(lock), nil, sifMode); err != nil {
+		e.source.Entry.Cache.NoteFailure(err)
 		lock.Finish()
 		return
 	}
