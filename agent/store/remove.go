@@ -159,15 +159,13 @@ func (s *Store) forceRemove(it item) int64 {
 }
 
 // RemoveRefsTo deletes the references that name a manifest, so that a removed image does not pass for a cached one during an outage.
-// It reads all references, and reports whether it has found any.
-func (s *Store) RemoveRefsTo(manifest ztoc.Digest) (found bool) {
+// It reads all references.
+func (s *Store) RemoveRefsTo(manifest ztoc.Digest) {
 	entries, _ := os.ReadDir(s.path(filesDir, string(KindRef)))
 	for _, e := range entries {
 		content, _ := os.ReadFile(s.path(filesDir, string(KindRef), e.Name())) // Get would renew it
 		if bytes.Contains(content, []byte(manifest)) {
 			_ = s.Delete(KindRef, e.Name())
-			found = true
 		}
 	}
-	return found
 }

@@ -130,22 +130,20 @@ func (sw *Swarm) endPrefetches(image ztoc.Digest) {
 	}
 }
 
-// forgetEvicted deletes the tags of an image whose data is gone, and returns its digest, or "" if there were none. A slow registry would
-// otherwise make the node fall back on that version.
+// forgetEvicted deletes the tags of an image whose data is gone. A slow registry would otherwise make the node fall back on that version.
+// It returns the manifest's digest if this node has resolved the name to it, so that other nodes can be told.
 func (sw *Swarm) forgetEvicted(cached []store.Image, name string) ztoc.Digest {
+	var resolved origin.Image
 	digest, _ := ztoc.ParseDigest(name)
 	if ref, err := origin.ParseReference(name); err == nil && !ref.IsLocal() {
-		img, _ := image.Cached(sw.o.Store, ref, "") // without it, a digest may still be known
-		digest = cmp.Or(digest, img.Digest, ref.Digest)
+		resolved, _ = image.Cached(sw.o.Store, ref, "") // without it, a digest may still be known
+		digest = cmp.Or(digest, resolved.Digest, ref.Digest)
 	}
 	if digest == "" || len(cachedimage.Find(cached, string(digest))) > 0 {
 		return ""
 	}
-	wasKnown := sw.o.Store.RemoveRefsTo(digest)
-	if !wasKnown {
-		return ""
-	}
-	return digest
+	sw.o.Store.RemoveRefsTo(digest)
+	return resolved.Digest
 }
 
 // findCached also finds an image by the digest of its image index, which the records of releases up to 0.3.0 lack.

@@ -4,7 +4,8 @@ import (
 	"context"
 	"fmt"
 	"os"
-	"syscall"
+
+	"golang.org/x/sys/unix"
 
 	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/origin"
@@ -36,9 +37,11 @@ func identityOf(path string) string {
 	if version, err := hostpath.VersionOf(path); err == nil && !version.IsDir() {
 		return version.OnAllNodes(hostpath.StepKey)
 	}
-	var dir syscall.Stat_t
-	_ = syscall.Stat(path, &dir) // a URL has no identity
-	return fmt.Sprint(dir.Ino)
+	var dir unix.Statx_t
+	if err := unix.Statx(unix.AT_FDCWD, path, 0, unix.STATX_INO|unix.STATX_BTIME, &dir); err != nil { // a URL
+		return ""
+	}
+	return fmt.Sprint(hostpath.Real(path), dir.Ino, dir.Btime.Sec, dir.Btime.Nsec)
 }
 
 // approver returns a value for image.Options.OnResolved. l may be nil.
