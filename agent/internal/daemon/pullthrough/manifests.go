@@ -114,7 +114,16 @@ func (s *Source) fetchManifest(ctx context.Context, r mirror.Request, ref string
 			return m, nil
 		}
 	}
-	if doc, err = repo.Manifest(ctx, cmp.Or(string(d), ref)); err != nil {
+	// This node's client may ask for a tag while a peer asks for its digest.
+	target := cmp.Or(string(d), ref)
+	doc, err = s.manifests.Do(ctx, "download "+clientID(r)+" "+target, func() (origin.Manifest, time.Duration, error) {
+		doc, err := repo.Manifest(ctx, target)
+		if err != nil || d == "" {
+			return doc, 0, err
+		}
+		return doc, policy.TagTTL, nil
+	})
+	if err != nil {
 		return doc, s.observe(r, err)
 	}
 	if r.Credential.Empty() {

@@ -34,18 +34,16 @@ func (s *Search) Document(ctx context.Context, name string, obtain func(earlier 
 		obtain(nil)
 		return
 	}
-	id, d := rand.Text(), &document{done: make(chan struct{})}
-	publish := sync.OnceFunc(func() { close(d.done) })
+	id, first := rand.Text(), &document{done: make(chan struct{})}
+	publish := sync.OnceFunc(func() { close(first.done) })
 	defer publish()
-	c.documents.Put(id, d, time.Minute)
-	earlier := s.earlierDocument(ctx, id, ztoc.DigestOf([]byte("document "+name)))
-	if len(earlier) > 0 { // later resolvers verify it themselves, and need not wait until this one has
-		d.content = earlier
+	c.documents.Put(id, first, time.Minute)
+	first.content = s.earlierDocument(ctx, id, ztoc.DigestOf([]byte("document "+name)))
+	if len(first.content) > 0 { // later resolvers verify it themselves, and need not wait until this one has
 		publish()
 	}
-	content := obtain(earlier)
-	if len(earlier) == 0 && len(content) <= maxKeptDocument {
-		d.content = content
+	if content := obtain(first.content); len(content) <= maxKeptDocument {
+		c.documents.Put(id, &document{first.done, content}, time.Minute)
 	}
 }
 
@@ -72,6 +70,9 @@ func (c *Catalog) handleAwaitDocument(ctx context.Context, _, id string) ([]byte
 	}
 	if err := await.Chan(ctx, d.done); err != nil {
 		return nil, err
+	}
+	if verified, ok := c.documents.Get(id); ok {
+		d = verified
 	}
 	return d.content, nil
 }
