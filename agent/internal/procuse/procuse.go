@@ -17,8 +17,12 @@ import (
 	"github.com/muster-hpc/muster/internal/await"
 )
 
-// timeout bounds a search, because reading the memory of a process that waits for a dead file server blocks.
-const timeout = 3 * time.Second
+const (
+	// timeout bounds the time for one process, because reading the memory of one that waits for a dead file server blocks.
+	timeout = 3 * time.Second
+	// searchTimeout bounds the time for all processes of a loaded node.
+	searchTimeout = time.Minute
+)
 
 // StepRootSource, followed by the minor device number of an image's mount, is the source of a step's root (agent/runtime).
 const StepRootSource = "muster-root-"
@@ -57,13 +61,15 @@ func Any(ctx context.Context, q Query) bool {
 	if q.Job == "" && len(q.Mounts) == 0 {
 		return false
 	}
-	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), timeout)
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), searchTimeout)
 	defer cancel()
-	found, err := await.Call(ctx, q.search)
+	stalled := time.AfterFunc(timeout, cancel)
+	defer stalled.Stop()
+	found, err := await.Call(ctx, func() (bool, error) { return q.search(func() { stalled.Reset(timeout) }) })
 	return found || err != nil
 }
 
-func (q Query) search() (bool, error) {
+func (q Query) search(onProgress func()) (bool, error) {
 	processes, err := procfs.AllProcs()
 	if err != nil {
 		return false, err
@@ -74,6 +80,7 @@ func (q Query) search() (bool, error) {
 	}
 	seen := map[string]bool{}
 	for _, p := range processes {
+		onProgress()
 		dir := fmt.Sprint("/proc/", p.PID)
 		if namespace, err := os.Readlink(dir + "/ns/mnt"); err == nil && !seen[namespace] && len(own) > 0 {
 			seen[namespace] = true
