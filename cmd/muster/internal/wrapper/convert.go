@@ -126,6 +126,7 @@ func (c *call) convert(ctx context.Context, s source, file string) error {
 		return err
 	}
 	defer scratch.remove()
+	rememberCache(s.Entry.Cache)
 	c.announce("converting")
 	var notes io.Writer
 	if isVerbose() || c.showsProgress() {

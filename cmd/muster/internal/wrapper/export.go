@@ -13,7 +13,6 @@ import (
 	"github.com/muster-hpc/muster/cmd/muster/internal/container/apptainer"
 	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
 	"github.com/muster-hpc/muster/cmd/muster/internal/lifecycle"
-	"github.com/muster-hpc/muster/cmd/muster/internal/open/jobswarm"
 	"github.com/muster-hpc/muster/internal/await"
 	"github.com/muster-hpc/muster/internal/memlimit"
 	"github.com/muster-hpc/muster/ztoc"
@@ -64,8 +63,7 @@ func (e *export) begin(lock *apptainer.Lock, err error) {
 		lock.Finish()
 		return
 	}
-	jobRecords, _ := jobswarm.HistoryDir() // empty without a home directory
-	e.source.Entry.Cache.Remember(jobRecords)
+	rememberCache(e.source.Entry.Cache)
 	if e.isParallel() {
 		lock.SetOwner(e.owner())
 	}

@@ -16,6 +16,7 @@ import (
 	"github.com/muster-hpc/muster/cmd/muster/internal/config"
 	"github.com/muster-hpc/muster/cmd/muster/internal/container/apptainer"
 	"github.com/muster-hpc/muster/cmd/muster/internal/open"
+	"github.com/muster-hpc/muster/cmd/muster/internal/open/jobswarm"
 	"github.com/muster-hpc/muster/ztoc"
 )
 
@@ -159,4 +160,10 @@ func openExistingStore(cfg *config.Config) *store.Store {
 		return nil
 	}
 	return st
+}
+
+// rememberCache lets 'muster cache list' find a cache that a job's variable has chosen.
+func rememberCache(c apptainer.Cache) {
+	jobRecords, _ := jobswarm.HistoryDir() // empty without a home directory
+	c.Remember(jobRecords)
 }
