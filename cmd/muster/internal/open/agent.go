@@ -65,7 +65,7 @@ func (p Opener) openWhole(ctx context.Context, name string, ref origin.Reference
 		copied, leave, agentErr = s.copyFromAgent(ctx, !needsLayers)
 		o.LastDigest = cmp.Or(copied, o.LastDigest) // so that the manifest is not downloaded again
 		p.Confirmed = p.Confirmed && copied == ""   // the agent has confirmed the tag, perhaps through a seed
-		if copied != "" && p.HasSeeds() {           // it would warn of an outage
+		if copied != "" {                           // it would warn of an outage
 			o.Log = debugOnly(o.Log)
 		}
 		slog.Debug("copying the layers from the node's agent", "image", ref, "error", agentErr)

@@ -9,6 +9,7 @@ import (
 	"strings"
 
 	"github.com/muster-hpc/muster/agent/image"
+	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/cmd/muster/internal/cli/render"
 	"github.com/muster-hpc/muster/cmd/muster/internal/open/jobswarm"
@@ -25,10 +26,18 @@ func (s *start) fallback(img *image.Image) string {
 		return sentence
 	case sentence != "" && s.needsSource(img):
 		return sentence
+	case s.onlyAgentLacksRoute(img) && s.agentWait >= 2*slowStart:
+		return fmt.Sprintf("%s has waited %.0f s for agents that cannot reach its registry; run 'muster doctor' on this node", s.name, s.agentWait.Seconds())
 	case s.agentErr != nil && s.IsInApptainersCache(img.Resolved): // no index would have saved a download
 		return ""
 	}
 	return img.Fallback
+}
+
+// onlyAgentLacksRoute reports whether the registry has confirmed a tag to the user after the agent failed to reach it.
+func (s *start) onlyAgentLacksRoute(img *image.Image) bool {
+	hasOwnLookup := s.Wanted != "" || len(s.launch.Nodes) == 0 // in a step, only the resolver knows of an outage
+	return s.isLike(s.agentErr, origin.ErrUnreachable) && hasOwnLookup && !img.Offline && s.ref.Digest == "" && !s.ref.IsLocal()
 }
 
 // whyNotShared returns "" if the image is shared, or if sharing it would gain nothing.

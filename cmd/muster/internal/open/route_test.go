@@ -14,6 +14,7 @@ import (
 
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/image"
+	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
 	"github.com/muster-hpc/muster/tests/registry"
@@ -168,6 +169,16 @@ func TestFailedAgentIsMentionedIfItCostsADownload(t *testing.T) {
 		_, seen := r.start(p)
 		if q := <-agent.requests; (q.OwnCopy != "") != cached || strings.Contains(seen, "muster doctor") == cached {
 			t.Errorf("cached: %v; the agent was told %v, and the user %q", cached, q.OwnCopy, seen)
+		}
+	}
+}
+
+func TestWaitForAgentsWithoutARouteIsTold(t *testing.T) {
+	s := &start{Opener: newOpener(t), name: "app", reason: startedTogether, agentErr: origin.ErrUnreachable, agentWait: 47 * time.Second}
+	s.launch.Nodes, s.Wanted, s.ExitCode = []string{"n1", "n2"}, "sha256:1", func(error) int { return 5 }
+	for _, isOutage := range []bool{false, true} {
+		if got := s.fallback(&image.Image{Offline: isOutage}); strings.Contains(got, "47 s for agents") == isOutage {
+			t.Errorf("outage: %v; the job prints %q", isOutage, got)
 		}
 	}
 }

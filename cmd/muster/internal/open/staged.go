@@ -8,6 +8,7 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"time"
 
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/image"
@@ -37,9 +38,10 @@ type start struct {
 	stepWait, imageWait marker           // see facts
 	lastAdvice          string           // the text of imageWait
 
-	reason   reason
-	agentErr error
-	tasksErr error
+	reason    reason
+	agentErr  error
+	agentWait time.Duration // until agentErr
+	tasksErr  error
 }
 
 // gather collects the facts, and counts the start.
@@ -123,8 +125,9 @@ func (s *start) open(ctx context.Context) (img *image.Image, leave func(), err e
 		img, err = s.fromOwnSources(ctx, s.name, s.ref, s.options, s.isLike(s.agentErr, origin.ErrUnreachable))
 		return img, nil, err
 	case way == agentAlone || way == agentWithStep:
+		began := time.Now()
 		img, leave, err = s.fromAgent(ctx, way)
-		s.agent, s.agentErr = false, err
+		s.agent, s.agentErr, s.agentWait = false, err, time.Since(began)
 		// The nodes with a working agent have not waited for a later start.
 		s.parallel = way == agentWithStep && !s.isOtherFile(err)
 	default:
