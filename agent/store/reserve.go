@@ -38,13 +38,15 @@ func (s *Store) Reserve(refs []ztoc.BlobRef) (_ *Reservation, err error) {
 	s.ranJob.Store(true)
 	s.reserving.Lock()
 	defer s.reserving.Unlock()
+	if err := s.refuseEarly(refs); err != nil {
+		return nil, err
+	}
 	r, added := new(Reservation), map[ztoc.BlobRef]bool{}
 	defer func() {
 		if err != nil {
 			r.Release()
 		}
 	}()
-	var need int64
 	for _, ref := range refs {
 		if added[ref] {
 			continue
@@ -56,24 +58,60 @@ func (s *Store) Reserve(refs []ztoc.BlobRef) (_ *Reservation, err error) {
 		r.files = append(r.files, f)
 		if !isReserved(f) {
 			added[ref] = true
-			need += fullSize(ref)
 		}
-	}
-	if need == 0 {
-		return r, nil
 	}
 	// The locks come first, so that two processes cannot both count on the same room.
-	locked := s.lockedSpace(added)
-	if s.used().Load()+sum(locked)+need > s.Quota() { // otherwise they fit even if everything is pinned
-		taken, err := s.withPinned(locked)
-		if err != nil {
-			return nil, err
-		}
-		if taken+need > s.Quota() {
-			return nil, &FullError{Dir: s.dir, Need: need, Taken: taken, Quota: s.Quota()}
-		}
+	if err := s.checkFit(added); err != nil {
+		return nil, err
 	}
 	return r, nil
+}
+
+// refuseEarly checks a nearly full store before Reserve takes its locks. For a moment, the locks of a reservation that is then refused
+// would keep its blobs from being evicted for a job that was admitted.
+func (s *Store) refuseEarly(refs []ztoc.BlobRef) error {
+	room := s.Quota() - s.used().Load()
+	for _, ref := range refs {
+		if err := checkRef(ref); err != nil {
+			return err
+		}
+		room -= fullSize(ref)
+	}
+	if room >= 0 {
+		return nil
+	}
+	added := map[ztoc.BlobRef]bool{}
+	for _, ref := range refs {
+		if it, exists := s.blobItem(ref); !exists || !it.test(isReserved) {
+			added[ref] = true
+		}
+	}
+	return s.checkFit(added)
+}
+
+// checkFit returns a FullError unless some blobs fit beside everything else that cannot be evicted.
+func (s *Store) checkFit(added map[ztoc.BlobRef]bool) error {
+	var need int64
+	for ref := range added {
+		need += fullSize(ref)
+	}
+	if need == 0 {
+		return nil
+	}
+	locked := s.lockedSpace(added)
+	if s.used().Load()+sum(locked)+need <= s.Quota() { // they fit even if everything is pinned
+		return nil
+	}
+	for ref := range added { // a pinned one must not count twice
+		if it, exists := s.blobItem(ref); exists {
+			locked[it.path] = 0
+		}
+	}
+	taken, err := s.withPinned(locked)
+	if err == nil && taken+need > s.Quota() {
+		return &FullError{Dir: s.dir, Need: need, Taken: taken, Quota: s.Quota()}
+	}
+	return err
 }
 
 // Release ends the reservation. It may be called again, or on nil.
