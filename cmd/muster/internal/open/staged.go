@@ -123,6 +123,9 @@ func (s *start) open(ctx context.Context) (img *image.Image, leave func(), err e
 		return nil, nil, errors.Join(s.agentErr, s.tasksErr, s.reason)
 	case way == direct:
 		img, err = s.fromOwnSources(ctx, s.name, s.ref, s.options, s.isLike(s.agentErr, origin.ErrUnreachable))
+		if origin.Unavailable(err) && s.HasSeeds() && s.isLike(s.agentErr, store.ErrNoSpace) { // the node is not meant to have a route
+			err = s.agentErr
+		}
 		return img, nil, err
 	case way == agentAlone || way == agentWithStep:
 		began := time.Now()
