@@ -157,3 +157,24 @@ func TestIdleMountsImageIsRemovedAtOnce(t *testing.T) {
 	w.unstage(n, "job")
 	w.expectRemoval([]*node{n}, w.image)
 }
+
+func TestRunningLeaseIsStillListedAfterABanAndARestart(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		w := newWorld(t, 1<<20)
+		n := w.start("n0", nil)
+		img, _ := w.mustLease(n, noRoute{})
+		n.stop()
+		n = w.start("n0", func(o *agent.Options) {
+			o.Approve = func(context.Context, origin.Image, uint32) error { return sitepolicy.ErrRefused }
+		})
+		time.Sleep(time.Minute)
+		if jobs := w.jobs(n); len(jobs) != 1 {
+			t.Errorf("the jobs are %+v", jobs)
+		}
+		for _, image := range []string{w.image, img.Resolved.Ref.WithDigest(img.Resolved.Digest).String()} {
+			if _, _, err := w.lease(n, control.StageRequest{Job: "job", Image: image}, noRoute{}); !sitepolicy.IsRefusal(err) {
+				t.Errorf("a new start of %s: %v", image, err)
+			}
+		}
+	})
+}

@@ -68,6 +68,13 @@ func (r *Resolver) ReplacedBy(q Request, other ztoc.Digest, since time.Time) zto
 	return last.Digest()
 }
 
+// HasStarted reports whether a request names by its digest the version that this node last gave the user.
+func (r *Resolver) HasStarted(q Request) bool {
+	ref, _ := origin.ParseReference(q.Image) // validated with the request
+	ofTag := outage.LastUseOf(r.Image.Store, q.UID, ref.WithDigest(""), q.Platform)
+	return ref.Digest != "" && slices.Contains([]ztoc.Digest{ofTag.Digest(), r.lastUse(q).Digest()}, ref.Digest)
+}
+
 // usableOffline reports whether the user may have a cached image without the registry's confirmation.
 func (r *Resolver) usableOffline(q Request, img origin.Image) bool {
 	return q.UID == 0 || r.Authz.ImageAllowed(pinned(img), q.UID) || r.lastUse(q).Digest() == img.Digest

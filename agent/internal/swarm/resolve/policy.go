@@ -17,10 +17,10 @@ type approval struct {
 	removals   int64 // before it
 }
 
-// approve applies the site's policy, except to an image that containerd already has.
+// approve applies the site's policy, except to an image that containerd already has or that is already running.
 func (r *Resolver) approve(ctx context.Context, q Request, img origin.Image) error {
 	isRepeated := q.Leased && r.approved.Has(approval{q.Job, pinned(img), q.UID, r.removals.Load()})
-	if r.Approve == nil || q.Pulled || isRepeated {
+	if r.Approve == nil || q.Pulled || q.Resumed || isRepeated {
 		return nil
 	}
 	return r.Approve(ctx, img, q.UID)
@@ -30,7 +30,7 @@ func (r *Resolver) approve(ctx context.Context, q Request, img origin.Image) err
 func (r *Resolver) noteApproved(q Request, img origin.Image) {
 	key := approval{q.Job, pinned(img), q.UID, r.removals.Load()}
 	isScheduled := strings.HasPrefix(q.Job, "slurm-") || strings.HasPrefix(q.Job, "flux-")
-	if q.Leased && isScheduled && !r.approved.Has(key) {
+	if q.Leased && !q.Resumed && isScheduled && !r.approved.Has(key) {
 		r.approved.Put(key, true, approvalTTL)
 	}
 }

@@ -54,6 +54,8 @@ type Request struct {
 	Wanted  ztoc.Digest `json:"wanted,omitempty"`
 	OwnCopy ztoc.Digest `json:"ownCopy,omitempty"`
 	ForCopy bool        `json:"forCopy,omitempty"`
+	// Resumed marks the renewal of a lease, for a version that this node has already given the user.
+	Resumed bool `json:"resumed,omitempty"`
 	// Outdated is a version that the user has replaced without the agents. It does not start during an outage.
 	Outdated ztoc.Digest `json:"outdated,omitempty"`
 	// Here means that the image is requested and released separately on each node, for example by a scheduler's prolog and epilog.
