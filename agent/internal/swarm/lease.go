@@ -28,7 +28,7 @@ func (sw *Swarm) Lease(ctx context.Context, c control.Caller, q control.StageReq
 	}
 	request.Leased, request.OwnFiles, request.Condition, request.Wanted = true, true, q.Condition, q.Wanted
 	request.OwnCopy, request.ForCopy, request.IdleNodes = q.OwnCopy, q.ForCopy, min(max(q.IdleNodes, 0), planner.MaxHosts)
-	request.Resumed = q.Waited < 0 && sw.Resolver.HasStarted(request)
+	request.Resumed = q.Waited < 0 && len(q.Hosts) == 0 && sw.Resolver.HasStarted(request)
 	request.Outdated = sw.Resolver.ReplacedBy(request, q.LastUsed, q.LastUsedSince)
 	if q.Condition.CachedOnly {
 		return sw.leaseCached(ctx, c, request, send)

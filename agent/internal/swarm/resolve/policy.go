@@ -17,7 +17,7 @@ type approval struct {
 	removals   int64 // before it
 }
 
-// approve applies the site's policy, except to an image that containerd already has or that is already running.
+// approve applies the site's policy, except to an image that containerd already has or whose lease is being renewed.
 func (r *Resolver) approve(ctx context.Context, q Request, img origin.Image) error {
 	isRepeated := q.Leased && r.approved.Has(approval{q.Job, pinned(img), q.UID, r.removals.Load()})
 	if r.Approve == nil || q.Pulled || q.Resumed || isRepeated {

@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"os"
+	"path/filepath"
 
 	"golang.org/x/sys/unix"
 
@@ -38,8 +39,8 @@ func identityOf(path string) string {
 		return version.OnAllNodes(hostpath.StepKey)
 	}
 	var dir unix.Statx_t
-	if err := unix.Statx(unix.AT_FDCWD, path, 0, unix.STATX_INO|unix.STATX_BTIME, &dir); err != nil { // a URL
-		return ""
+	if err := unix.Statx(unix.AT_FDCWD, path, 0, unix.STATX_INO|unix.STATX_BTIME, &dir); err != nil { // a URL, or a kernel without statx
+		return hostpath.Real(filepath.Join("/", path))
 	}
 	return fmt.Sprint(hostpath.Real(path), dir.Ino, dir.Btime.Sec, dir.Btime.Nsec)
 }
