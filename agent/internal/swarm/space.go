@@ -1,11 +1,13 @@
 package swarm
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"io/fs"
 	"slices"
 	"strings"
+	"sync"
 	"sync/atomic"
 	"time"
 
@@ -122,7 +124,9 @@ func (s *space) unreserveOutsideJobs(err error) bool {
 	}
 	var most int64
 	var chosen []*Job
-	for _, other := range s.job.swarm.Jobs() {
+	jobs := s.job.swarm.Jobs()
+	slices.SortFunc(jobs, func(a, b *Job) int { return cmp.Compare(b.space.size.Load(), a.space.size.Load()) }) // to displace few
+	for _, other := range jobs {
 		size := other.space.size.Load()
 		if !other.traits().Leased || size == 0 {
 			continue
@@ -132,9 +136,11 @@ func (s *space) unreserveOutsideJobs(err error) bool {
 		}
 		most, chosen = most+size+metadataAllowance, append(chosen, other)
 		if full.Taken+full.Need-most <= full.Quota {
+			var all sync.WaitGroup
 			for _, j := range chosen { // all at once, because their commands soon ask again
-				j.space.giveUp()
+				all.Go(j.space.giveUp)
 			}
+			all.Wait()
 			return true
 		}
 	}

@@ -42,7 +42,8 @@ func (s *Search) Document(ctx context.Context, name string, obtain func(earlier 
 	if len(first.content) > 0 { // later resolvers verify it themselves, and need not wait until this one has
 		publish()
 	}
-	if content := obtain(first.content); len(content) <= maxKeptDocument {
+	content := obtain(first.content)
+	if len(content) > 0 && len(content) <= maxKeptDocument {
 		c.documents.Put(id, &document{first.done, content}, time.Minute)
 	}
 }
