@@ -114,7 +114,7 @@ func (s *Source) fetchManifest(ctx context.Context, r mirror.Request, ref string
 			return m, nil
 		}
 	}
-	// This node's client may ask for a tag while a peer asks for its digest.
+	// This node's client may request a tag while a peer requests its digest.
 	target := cmp.Or(string(d), ref)
 	doc, err = s.manifests.Do(ctx, "download "+clientID(r)+" "+target, func() (origin.Manifest, time.Duration, error) {
 		doc, err := repo.Manifest(ctx, target)

@@ -21,7 +21,7 @@ type imageName struct {
 	index ztoc.Digest
 }
 
-// trackName returns the name of a manifest that was requested as ref, and passes it on to the manifests of an index.
+// trackName returns the name of a manifest that was requested as ref, and forwards it to the manifests of an index.
 func (s *Source) trackName(r mirror.Request, ref string, doc origin.Manifest) imageName {
 	key := pullKey{clientID(r), doc.Digest}
 	name, _ := s.names.Get(key)

@@ -120,7 +120,7 @@ func (c *cachingRepository) movedTo(ctx context.Context, d ztoc.Digest, platform
 var errNotConfirmed = errors.New("the reference may lead to another image")
 
 // confirm resolves the reference with one HEAD request if it still leads to a known image. Otherwise it returns errNotConfirmed, with
-// the current digest if the registry has told it.
+// the current digest if the registry has returned it.
 func (c *cachingRepository) confirm(ctx context.Context, known origin.Image, platform string) (origin.Image, ztoc.Digest, error) {
 	ref := c.Reference()
 	d, err := c.Digest(ctx, cmp.Or(string(ref.Digest), ref.Tag))

@@ -82,8 +82,9 @@ var perNodeOption = regexp.MustCompile(`(?:^| )--?(?:npernode|ppn|perhost|N)[ =]
 func (r *scriptReader) ranksPerNode(args []string) int {
 	text := r.components[0]["ntasks-per-node"]
 	isRuntime := func(arg string) bool {
-		_, isEngine := engines[path.Base(arg)]
-		return isEngine || slices.Contains([]string{"apptainer", "singularity", "muster", "enroot", "shifter"}, path.Base(arg)) || slices.Contains(shells, path.Base(arg))
+		name := path.Base(arg)
+		_, isEngine := engines[name]
+		return isEngine || slices.Contains(shells, name) || slices.Contains(strings.Fields("apptainer singularity muster enroot shifter"), name)
 	}
 	if i := slices.IndexFunc(args, isRuntime); i >= 0 { // the rest are not the launcher's options
 		args = args[:i]
