@@ -129,9 +129,10 @@ func (sw *Swarm) isRunning(name string, uid uint32) bool {
 	return name != "" && (sw.Tasks.Running(name) || slices.ContainsFunc(sw.JobsOf(name, int64(uid)), isOfHook))
 }
 
-// isBetweenSteps asks the scheduler about the jobs that have staged the image.
+// isBetweenSteps asks the scheduler about the jobs that have staged the image, unless their epilog has just run here.
 func (j *Job) isBetweenSteps() bool {
-	runs, within := j.swarm.o.JobRuns, j.request.askingJobs()
+	hasEnded := func(name string) bool { return j.swarm.ends.has(name, endReleased) }
+	runs, within := j.swarm.o.JobRuns, slices.DeleteFunc(j.request.askingJobs(), hasEnded)
 	return runs != nil && len(within) > 0 && runs(j.ctx, j.swarm.o.Name, j.Request().UID, within)
 }
 

@@ -32,3 +32,17 @@ func TestStageLeavesASharedDiskWhenItsJobEnds(t *testing.T) {
 		t.Error("the running job has lost its stage")
 	}
 }
+
+func TestEpilogOutweighsASchedulerThatDoesNotRespond(t *testing.T) {
+	s := newSite(t)
+	n := s.nodes[0]
+	n.o.JobRuns = func(context.Context, string, uint32, []string) bool { return true }
+	s.request.Job, s.request.Within, s.request.Hosts = "", "slurm-1", nil
+	s.stage(t, user)
+	j := n.Jobs()[0]
+	before := j.isBetweenSteps()
+	n.markReleased("slurm-1")
+	if after := j.isBetweenSteps(); !before || after {
+		t.Errorf("the job counts as running: %v before its epilog, and %v after it", before, after)
+	}
+}
