@@ -20,7 +20,7 @@ import (
 // caller that has just found a new version.
 func (r *Resolver) checkRegistry(ctx context.Context, q Request, repo origin.Repository) error {
 	ref := repo.Reference()
-	needsRegistry := r.lastUse(q).Digest() == "" || q.Wanted != ""
+	needsRegistry := r.lastCached(q) == "" || q.Wanted != ""
 	hasOnlyCopy := r.hasOtherCopy(q) && needsRegistry && !r.hasOwnCopysVersion(q, ref)
 	failedBefore := q.ForCopy && q.Delegation == "" && r.unreachable.Has(ref.Registry)
 	isCallerFaster := q.Waited > 0 && q.Waited < quickLookup && r.hasUnwantedVersion(q, ref)
@@ -47,7 +47,20 @@ func (r *Resolver) hasUnwantedVersion(q Request, ref origin.Reference) bool {
 
 // hasOtherCopy reports whether the caller can start a version that this node has not given it last.
 func (r *Resolver) hasOtherCopy(q Request) bool {
-	return q.OwnCopy != "" && q.OwnCopy != r.lastUse(q).Digest()
+	return q.OwnCopy != "" && q.OwnCopy != r.lastCached(q)
+}
+
+// lastCached returns the version that this node has given the user last, unless its manifest has left the cache.
+func (r *Resolver) lastCached(q Request) ztoc.Digest {
+	last := r.lastUse(q).Digest()
+	if last == "" {
+		return ""
+	}
+	ref, _ := origin.ParseReference(q.Image) // validated with the request
+	if _, err := image.Cached(r.Image.Store, ref.WithDigest(last), q.Platform); err != nil {
+		return ""
+	}
+	return last
 }
 
 // hasOwnCopysVersion reports whether this node can start the caller's version without the registry.
