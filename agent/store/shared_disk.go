@@ -396,7 +396,8 @@ func withMetadata(size int64) int64 { return size + max(size/8, minWindow) }
 // quota would refuse the layers anyway.
 func (s *Store) DiskShortage(layers []ztoc.BlobRef) int64 {
 	size, free := s.diskSpace()
-	if s.sharesDisk || size == 0 || withMetadata(totalSize(layers))+fullDiskRoom <= free/2 {
+	fitsBesideFullQuota := s.Quota()+withMetadata(totalSize(layers))+fullDiskRoom <= s.Used()+free
+	if s.sharesDisk || size == 0 || fitsBesideFullQuota {
 		return 0
 	}
 	need := totalSize(slices.DeleteFunc(slices.Clone(layers), s.hasReservation))

@@ -84,6 +84,19 @@ func TestDefaultQuotaGrowsForAJob(t *testing.T) {
 	}
 }
 
+func TestDiskShortageCountsWhatIsReservedButNotDownloaded(t *testing.T) {
+	s := shortDisk(t, "400m")
+	s.sharesDisk, s.followsDisk = false, true
+	must(t, os.WriteFile(s.dir+"/../users", make([]byte, 240<<20), 0o600))
+	s.quota.Store(150 << 20)
+	running, err := s.Reserve([]ztoc.BlobRef{{Digest: ztoc.DigestOf([]byte("a")), Size: 135 << 20}})
+	must(t, err)
+	defer running.Release()
+	if short := s.DiskShortage([]ztoc.BlobRef{{Digest: ztoc.DigestOf([]byte("b")), Size: 30 << 20}}); short < 5<<20 {
+		t.Errorf("30 MiB beside 135, with 160 free: %d bytes short", short)
+	}
+}
+
 func TestNoDiskShortageForWhatTheQuotaRefuses(t *testing.T) {
 	s := shortDisk(t, "400m")
 	s.sharesDisk, s.followsDisk = false, true

@@ -32,7 +32,7 @@ type space struct {
 	reserved  *store.Reservation // set by run
 	size      atomic.Int64       // of the image, while it is reserved
 
-	evictsUntil time.Time // see evictUserCaches; guarded by reserving
+	evictingTook time.Duration // in evictUserCaches; guarded by reserving
 }
 
 // prepare repairs the cache, and makes sure that unused images leave room for the job's metadata.

@@ -64,13 +64,13 @@ func (s *space) evictUserCaches(blobs []ztoc.BlobRef) {
 	sw := s.job.swarm
 	shortage := func() int64 { return sw.o.Store.DiskShortage(blobs) }
 	isNeededNow := s.isVital() && s.job.Claimed() && s.job.traits().reservesSpace
-	if sw.o.TrimUserCache == nil || !isNeededNow || shortage() == 0 {
+	timeLeft := userEvictionTimeout - s.evictingTook
+	if sw.o.TrimUserCache == nil || !isNeededNow || timeLeft <= 0 || shortage() == 0 {
 		return
 	}
-	if s.evictsUntil.IsZero() {
-		s.evictsUntil = time.Now().Add(userEvictionTimeout)
-	}
-	ctx, cancel := context.WithDeadline(s.job.ctx, s.evictsUntil)
+	began := time.Now()
+	defer func() { s.evictingTook += time.Since(began) }()
+	ctx, cancel := context.WithTimeout(s.job.ctx, timeLeft)
 	defer cancel()
 	caches := measureCaches(sw.o.Store.UserStores())
 	var most int64
