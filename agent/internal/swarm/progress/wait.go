@@ -22,7 +22,8 @@ const handoverTime = 3 * time.Second
 type waitLog struct {
 	spans      []control.Phase // those that have ended
 	open       *openSpan       // nil if nobody is waiting
-	step       string
+	step       string          // of the first caller; a prolog has none
+	handedOver bool            // a caller has come after the first had left
 	prefetched int64
 	released   time.Duration
 	failure    string
@@ -35,6 +36,8 @@ type waitLog struct {
 
 	startAccount, readAccount timeshare.Account // guarded by the node's telemetry.Waiting
 }
+
+func (w *waitLog) isBetweenSpans() bool { return len(w.spans) > 0 && w.open == nil }
 
 type openSpan struct {
 	name    string
@@ -50,6 +53,7 @@ func (t *Tracker) BeginWait(metric *telemetry.Waiting, step string, waited time.
 	defer t.mu.Unlock()
 	w := &t.waits
 	isOver, missed := t.state.Done() || w.released > 0, t.missedWait()
+	w.handedOver = w.handedOver || w.isBetweenSpans()
 	if len(w.spans) == 0 && w.open == nil {
 		w.step, w.prefetched = step, t.Received()
 	} else if isOver && missed == 0 {
@@ -79,7 +83,8 @@ func (t *Tracker) BeginWait(metric *telemetry.Waiting, step string, waited time.
 // missedWait returns for how long the image was not ready since a prolog has stopped waiting, if a step takes over from it now.
 func (t *Tracker) missedWait() time.Duration {
 	w := &t.waits
-	if len(w.spans) == 0 || w.open != nil || w.released > 0 {
+	followsProlog := w.isBetweenSpans() && w.step == "" && !w.handedOver
+	if !followsProlog || w.released > 0 {
 		return 0
 	}
 	left, now := w.spans[len(w.spans)-1].End, time.Since(t.Began)

@@ -38,3 +38,27 @@ func TestStepTakesOverFromProlog(t *testing.T) {
 		})
 	}
 }
+
+func TestProgramsBetweenStepsAreNoWait(t *testing.T) {
+	for _, first := range []string{"", "0"} {
+		synctest.Test(t, func(t *testing.T) {
+			p, metric := New("node", func() (time.Duration, int64) { return 0, 0 }), new(telemetry.Waiting)
+			for _, step := range []string{first, "1", "2", "3"} {
+				end := p.BeginWait(metric, step, 0)
+				time.Sleep(time.Second)
+				end()
+				if step != "" {
+					time.Sleep(2 * time.Second)
+				}
+			}
+			var got time.Duration
+			w, _ := p.StartWait()
+			for _, span := range w.Spans {
+				got += span.End - span.Start
+			}
+			if got != 4*time.Second {
+				t.Errorf("first step %q: %v", first, w.Spans)
+			}
+		})
+	}
+}
