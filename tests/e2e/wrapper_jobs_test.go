@@ -277,6 +277,23 @@ func TestLaterStartRemovesWhatAKilledJobLeft(t *testing.T) {
 		`; test -z "$(find $HOME/node1/blobs $APPTAINER_CACHEDIR/cache/blob/muster -name image.sif -o -size +1M)"`, "is mounted on.*is cached as")
 }
 
+func TestLayersDoNotStayAfterACleaner(t *testing.T) {
+	t.Parallel()
+	j := newJobImage(t)
+	s := newCacheSite(t, j.bare)
+	j.copies(s, `export MUSTER_STORE_QUOTA=1GB MUSTER_STORE_DIR=$HOME/node1
+		apptainer exec $IMAGE sh -c 'echo started; sleep 1; cat /data/* >/dev/null && echo read' |
+			{ read -r _; find $HOME/node1 -delete 2>/dev/null || :; cat; }
+		for _ in $(seq 600); do
+			[ -z "$(find $APPTAINER_CACHEDIR/cache/oci-tmp -type f -size +1M)" ] || { echo converted; break; }
+			sleep 0.1
+		done
+		for _ in $(seq 300); do
+			[ -n "$(find $HOME/node1/blobs -size +1M)" ] || { echo gone; break; }
+			sleep 0.1
+		done`, "read.*converted.*gone")
+}
+
 func TestFirstStartServesOtherUsers(t *testing.T) {
 	j := newJobImage(t)
 	for name, first := range map[string]string{

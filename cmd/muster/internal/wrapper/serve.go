@@ -45,6 +45,7 @@ type server struct {
 	launch   launch.Launch
 	export   *export      // nil until the image is being opened
 	resolved origin.Image // zero until the image is open
+	owned    store.Image  // its record in muster's cache, if only the wrapper has put it there
 	task     taskStderr   // of the wrapper that has started the server
 }
 
@@ -99,6 +100,7 @@ func Serve(ctx context.Context, opener open.Opener, args []string, p tree.Presen
 		s.export.end(nil)
 	}
 	if s.resolved.Digest != "" && !s.keepsLayers() {
+		restoreRecord(s.store, s.owned)
 		dropLayers(s.store, s.resolved.Digest.Hex())
 	}
 	return err
@@ -165,8 +167,9 @@ func (s *server) openImage(ctx context.Context, p tree.Presentation, notes io.Wr
 	}
 	s.resolved = img.Resolved
 	if !known {
-		markLayers(s.store, s.resolved.Digest)
+		markLayers(s.store, s.resolved.Digest.Hex())
 	}
+	s.owned = ownedRecord(s.store, s.resolved.Digest.Hex())
 	if s.Source.hasEntry() {
 		dropLeftovers(s.store, s.Source.Entry.Cache, s.resolved.Digest.Hex())
 	}
@@ -183,7 +186,7 @@ func (v view) outageWarning(offline, hasSeeds bool) string {
 		return v.Source.URI + ": " + outage.Warning
 	case !hasSeeds:
 		return "this node cannot reach the registry of " + v.Source.URI + ", so it depends on other nodes for the image; " +
-			"ask the administrator for a route, or for agents with cluster.seeds"
+			"unless the registry is down, ask the administrator for a route, or for agents with cluster.seeds"
 	}
 	return ""
 }

@@ -52,8 +52,25 @@ func hasImage(st *store.Store, uri string) bool {
 func ownedKey(imageKey string) string { return store.Key("mounted by the wrapper " + imageKey) }
 
 // markLayers records that an image is in muster's cache only because the wrapper has mounted it.
-func markLayers(st *store.Store, manifest ztoc.Digest) {
-	_ = st.PutBytes(store.KindRef, ownedKey(manifest.Hex()), []byte("1")) // without it, the image stays until it is evicted
+func markLayers(st *store.Store, imageKey string) {
+	_ = st.PutBytes(store.KindRef, ownedKey(imageKey), []byte("1")) // without it, the image stays until it is evicted
+}
+
+// ownedRecord returns the record of a marked image, or the zero value.
+func ownedRecord(st *store.Store, imageKey string) (im store.Image) {
+	if st.Has(store.KindRef, ownedKey(imageKey)) {
+		im, _ = st.Image(imageKey)
+	}
+	return im
+}
+
+// restoreRecord puts back what ownedRecord has returned, if a cleaner has deleted it. The mount has then cached layers that
+// no record lists.
+func restoreRecord(st *store.Store, im store.Image) {
+	if im.Key != "" && ownedRecord(st, im.Key).Key == "" {
+		_ = st.PutImage(im) // as in markLayers
+		markLayers(st, im.Key)
+	}
 }
 
 // dropLayers removes an image that is marked and unused. It reports false if a marked image stays.
