@@ -2,12 +2,14 @@ package main
 
 import (
 	"cmp"
+	"context"
 	"fmt"
 	"io"
 	"time"
 
 	"github.com/spf13/cobra"
 
+	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/cmd/muster/internal/open/jobswarm"
 	"github.com/muster-hpc/muster/cmd/muster/internal/tools/cache"
@@ -37,6 +39,7 @@ func (a *app) cacheLs() (c *cobra.Command) {
 			if l.Usage, err = st.Usage(); err != nil {
 				return err
 			}
+			l.Usage.Quota = cmp.Or(a.agentsQuota(c.Context(), st.Dir()), l.Usage.Quota)
 			jobRecords, _ := jobswarm.HistoryDir() // empty without a home directory
 			l.FindPlaces(jobRecords, c.Flags().Changed("store-dir") || c.Flags().Changed("config"))
 			return a.result(l, l.Print)
@@ -44,6 +47,17 @@ func (a *app) cacheLs() (c *cobra.Command) {
 	}
 	a.jsonFlag(c)
 	return c
+}
+
+// agentsQuota returns the quota of a cache if the node's agent uses it, and otherwise 0. An agent's default quota grows for its jobs.
+func (a *app) agentsQuota(ctx context.Context, dir string) int64 {
+	ctx, cancel := context.WithTimeout(ctx, time.Second)
+	defer cancel()
+	s, err := a.control.Status(ctx, control.StatusRequest{Job: "none"})
+	if err != nil || s.Store.Dir != dir {
+		return 0
+	}
+	return s.Store.Quota
 }
 
 func (a *app) cacheGC() *cobra.Command {
