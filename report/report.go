@@ -22,6 +22,7 @@ type Report struct {
 	Layers int           `json:"layers"`
 
 	// Step is the first step that waited, if known. For a Slurm array or a Flux batch, PartOf is its ID and Member that of the task or job.
+	// A heterogeneous Slurm job has only PartOf.
 	Step   string `json:"step,omitempty"`
 	PartOf string `json:"partOf,omitempty"`
 	Member string `json:"member,omitempty"`

@@ -21,7 +21,7 @@ const (
 type stagedJob struct {
 	name  string
 	nodes []string
-	task  string // as in 106_1, for a task of an array
+	task  string // as in 106_1, for a task of an array, or 106+1, for a component of a heterogeneous job
 }
 
 // A SlurmClient runs one of Slurm's commands.
@@ -107,7 +107,7 @@ func parseJobs(id, lines string) (jobs []stagedJob) {
 		listed[f[1]] = true
 		nodes, _ := hostlist.ExpandAll(f[2]) // a job that has not started has none
 		job := stagedJob{name: "slurm-" + f[1], nodes: nodes[:min(len(nodes), maxHints)]}
-		if isArrayTask(f[0]) {
+		if strings.ContainsAny(f[0], "_+") {
 			job.task = f[0]
 		}
 		jobs = append(jobs, job)

@@ -14,7 +14,8 @@ import (
 // shownMembers is how many members of an array or a batch are listed.
 const shownMembers = 5
 
-// labelMembers marks the reports of a Flux batch, or those of a Slurm array's task, given as in 4711_2.
+// labelMembers marks the reports of a Flux batch, or those of a Slurm array's task or a heterogeneous job's component, given as in
+// 4711_2 or 4711+1. Components are no members, because each is shown in full.
 func labelMembers(all []*report.Report, task string) {
 	hasSteps := slices.ContainsFunc(all, func(r *report.Report) bool { return r.Step != "" || strings.Contains(r.Job, ".") })
 	for _, r := range all {
@@ -22,6 +23,8 @@ func labelMembers(all []*report.Report, task string) {
 		batch, inner, _ := strings.Cut(id, ".")
 		if array, _, isTask := strings.Cut(task, "_"); isTask {
 			r.PartOf, r.Member = array, task
+		} else if whole, _, isComponent := strings.Cut(task, "+"); isComponent {
+			r.PartOf = whole
 		} else if isFlux && hasSteps {
 			r.PartOf, r.Member = batch, cmp.Or(inner, r.Step, batch)
 		}
@@ -108,7 +111,7 @@ func summarize(all []*report.Report, everyReport bool) (summaries []summary) {
 				}
 			}
 		case len(g) > 1:
-			s.Total = fmt.Sprintf("Job %s waited %s in %d stages.", g[0].Job, g.waiting(), len(g))
+			s.Total = fmt.Sprintf("Job %s waited %s in %d stages.", cmp.Or(g[0].Member, jobOf(g[0])), g.waiting(), len(g))
 		}
 		if !everyReport {
 			s.Reports = members[0]

@@ -97,3 +97,13 @@ func TestEachNoteIsShownOnce(t *testing.T) {
 		}
 	}
 }
+
+func TestHeterogeneousJobGetsATotalAndEachComponent(t *testing.T) {
+	all := []*report.Report{{Job: "slurm-200", Waiting: 3}, {Job: "slurm-201", Waiting: 4}}
+	labelMembers(all[:1], "200+0")
+	labelMembers(all[1:], "200+1")
+	s := summarize(all, false)
+	if len(s) != 1 || s[0].Total != "Job 200 waited 7.0 node-seconds in 2 stages." || len(s[0].Reports) != 2 {
+		t.Errorf("%+v", s)
+	}
+}
