@@ -55,6 +55,7 @@ func Join(o MemberOptions) (*Member, error) {
 	if err != nil {
 		return nil, err
 	}
+	m.swarm.Node.IsTask = true
 	if err := m.swarm.Listen(); err != nil {
 		m.Close()
 		return nil, err

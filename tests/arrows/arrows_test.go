@@ -46,6 +46,7 @@ var allowed = map[string]struct {
 	"internal/interval":    {[]string{"ztoc"}, "set operations know ranges only"},
 	"internal/fingerprint": {nil, "it knows bytes only"},
 	"internal/errtext":     {nil, "it knows text only"},
+	"internal/firewall":    {nil, "it knows network errors only"},
 	"internal/runmark":     {nil, "reports write what fits read"},
 	"internal/timeshare":   {nil, "it divides time, and does not know among whom"},
 	"internal/stopwatch":   {nil, "it measures time, and does not know of what"},

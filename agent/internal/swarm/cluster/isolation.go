@@ -4,28 +4,27 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"io/fs"
 	"net"
 	"slices"
 	"sync/atomic"
 	"syscall"
 
+	"github.com/muster-hpc/muster/internal/firewall"
 	"github.com/muster-hpc/muster/peer"
 )
 
 // IsUnreachable reports whether a request to a peer has failed as it does behind a firewall. A refused connection counts only for a
 // member, because a node without an agent refuses too.
 func (n *Node) IsUnreachable(name string, err error) bool {
-	failure, isNetwork := errors.AsType[net.Error](err)
-	timedOut := isNetwork && failure.Timeout()
 	isRejected := errors.Is(err, syscall.ECONNREFUSED) && find(n.Members(), name).Name != ""
-	hasNoRoute := errors.Is(err, syscall.EHOSTUNREACH) || errors.Is(err, syscall.ENETUNREACH)
-	isProhibited := isNetwork && errors.Is(err, fs.ErrPermission) // by this node's own firewall
-	return timedOut || isRejected || hasNoRoute || isProhibited
+	return isRejected || firewall.IsBlocked(err)
 }
 
 // CannotReach is the sentence for the user of a job that does not share its download with a node.
 func (n *Node) CannotReach(name string) string {
+	if n.IsTask {
+		return firewall.BetweenTasks(n.Name, name)
+	}
 	return fmt.Sprintf("the agent on %s cannot reach the one on %s, so each may download the image; "+
 		"unless that node is down or overloaded, ask the administrator to run 'muster doctor' and to allow TCP port %d between the nodes", n.Name, name, n.Port)
 }

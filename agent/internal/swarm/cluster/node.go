@@ -36,6 +36,7 @@ type Node struct {
 	Options
 	Health   Health // the node-wide scope
 	Measured Measurements
+	IsTask   bool // it belongs to a job without agents; set before Listen
 
 	dns      memo.Flight[string, string]
 	lookupIP func(ctx context.Context, network, host string) ([]netip.Addr, error)

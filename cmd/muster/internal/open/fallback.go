@@ -44,21 +44,14 @@ func (s *start) fallback(img *image.Image) string {
 
 // repeatedInArray returns a sentence for the second node without an agent that downloads an image for a job array, and otherwise "".
 func (s *start) repeatedInArray(img *image.Image) string {
-	array := jobswarm.Array()
-	if array.Job == "" || s.reason != oneNode || s.ref.IsLocal() || s.nodesShareLayers() || !s.needsSource(img) {
+	array := jobswarm.ArrayJob(os.Getenv)
+	if array == "" || s.reason != oneNode || s.ref.IsLocal() || s.nodesShareLayers() || !s.needsSource(img) {
 		return ""
 	}
-	subject := fmt.Sprintln("array", array.Job, img.Resolved.Digest)
+	subject := fmt.Sprintln("array", array, img.Resolved.Digest)
 	isFirstOnNode := countStart(s.options.Store, subject) == 0
-	if !isFirstOnNode {
-		return ""
-	}
-	isFirstNode := jobswarm.ClaimFirst(array, subject)
-	if isFirstNode {
-		return ""
-	}
-	isUntold := jobswarm.ClaimNotice(array, subject+"repeated")
-	if !isUntold {
+	isToTell := jobswarm.ClaimRepeatInArray(subject, isFirstOnNode)
+	if !isToTell {
 		return ""
 	}
 	return "each node of the array downloads " + s.name + ", because they have no agents or shared cache; pull it once, and start the SIF"
@@ -149,7 +142,7 @@ func (s *start) tell(sentence string) {
 	if s.launch.Job != "" { // the claim below is not recorded if the home directory is read-only
 		toldHere = countStart(s.options.Store, fmt.Sprintln("fallback", s.launch.Job, subject)) > 0
 	}
-	isFirst := jobswarm.ClaimNotice(s.launch, subject)
+	isFirst := jobswarm.ClaimFallback(s.launch, subject)
 	switch {
 	case toldHere || !isFirst:
 	case s.Notify != nil:
@@ -159,7 +152,7 @@ func (s *start) tell(sentence string) {
 	}
 }
 
-// subjectOf names an image for jobswarm.ClaimNotice. It omits the digest, by which followStep opens the same image again.
+// subjectOf names an image for jobswarm.ClaimFallback. It omits the digest, by which followStep opens the same image again.
 func subjectOf(ref origin.Reference) string { return ref.WithDigest("").String() }
 
 // ClaimFallback reports whether the job has not yet been told about a fallback for an image. The caller then prints its sentence.
@@ -168,7 +161,7 @@ func ClaimFallback(l launch.Launch, name string) bool {
 	if ref, err := parse(name); err == nil {
 		subject = subjectOf(ref)
 	}
-	return jobswarm.ClaimNotice(l, subject)
+	return jobswarm.ClaimFallback(l, subject)
 }
 
 // PrintTo returns a value for Opener.Notify.

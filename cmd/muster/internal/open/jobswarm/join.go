@@ -114,8 +114,11 @@ func Join(ctx context.Context, j Options, q control.StageRequest, o image.Option
 	opening, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 	go func() { cancel(awaitDeparture(opening, peers)) }()
-	absence := absenceNotice(len(l.Nodes), len(j.Launch.Nodes))
-	recorder := &Recorder{Launch: l, Records: func(time.Duration) []control.Record { return j.recordsOf(m, absence) }}
+	fallback := sync.OnceValue(func() string {
+		return cmp.Or(absenceNotice(len(l.Nodes), len(j.Launch.Nodes)), r.checkFirewall(ctx, members))
+	})
+	go fallback()
+	recorder := &Recorder{Launch: l, Records: func(time.Duration) []control.Record { return j.recordsOf(m, fallback()) }}
 	o.OnReadWait = recorder.ReadWait
 	img, err := m.Open(opening, q, o)
 	if e, ok := errors.AsType[*control.Error](err); ok && e.Code == control.CodeUnreachable {
@@ -124,7 +127,7 @@ func Join(ctx context.Context, j Options, q control.StageRequest, o image.Option
 	if err != nil {
 		return nil, nil, err
 	}
-	img.Fallback = cmp.Or(img.Fallback, absence)
+	img.Fallback = cmp.Or(img.Fallback, fallback())
 	var saving sync.WaitGroup
 	saving.Go(recorder.Save) // save now, because the scheduler may kill this process before the image is closed
 	return img, func() {

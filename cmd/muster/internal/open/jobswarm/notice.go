@@ -45,6 +45,15 @@ func ClaimNotice(l launch.Launch, subject string) bool {
 	return err == nil || unrecorded
 }
 
+// ClaimFallback is ClaimNotice for a subject of which a job array is told only once.
+func ClaimFallback(l launch.Launch, subject string) bool {
+	isFirstInJob := ClaimNotice(l, subject)
+	if !isFirstInJob {
+		return false
+	}
+	return !errors.Is(claimInArray(subject), fs.ErrExist)
+}
+
 // ClaimFirst reports whether this task is known to be the first of its job to do something. If the home directory is read-only, none is.
 func ClaimFirst(l launch.Launch, subject string) bool { return claim(l, subject) == nil }
 
@@ -62,8 +71,11 @@ func inRun(getenv func(string) string, subject string) string {
 	return subject + " " + getenv("SLURM_RESTART_COUNT")
 }
 
-// WasTold is the opposite of ClaimNotice for a hook, whose environment is not the job's. If in doubt, it reports false.
+// WasTold is the opposite of ClaimFallback for a hook, whose environment is not the job's. If in doubt, it reports false.
 func WasTold(getenv func(string) string, job, subject string) bool {
+	if array := ArrayJob(getenv); array != "" {
+		job, subject = array, arraySubject(subject)
+	}
 	root, err := historyDir(getenv)
 	if err != nil {
 		return false

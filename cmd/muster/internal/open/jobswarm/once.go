@@ -9,7 +9,6 @@ import (
 	"strings"
 	"time"
 
-	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
 	"github.com/muster-hpc/muster/internal/await"
 )
 
@@ -35,26 +34,6 @@ func Once(ctx context.Context, job, subject string, patience time.Duration, ask 
 	}
 	_ = createLink(result, prefix+answer)
 	return answer
-}
-
-// InArray reports whether this process belongs to a Slurm job array.
-func InArray() bool { return os.Getenv("SLURM_ARRAY_JOB_ID") != "" }
-
-// Array returns the Slurm job array of this process as a launch, for claims. Its first task stands for the first node. Its Job is empty
-// if there is none.
-func Array() launch.Launch {
-	if !InArray() {
-		return launch.Launch{}
-	}
-	return launch.Launch{
-		Job: "slurm-" + os.Getenv("SLURM_ARRAY_JOB_ID"), Nodes: []string{os.Getenv("SLURM_ARRAY_TASK_MIN")}, Self: os.Getenv("SLURM_ARRAY_TASK_ID"),
-	}
-}
-
-// OnceInArray lets the first task of a Slurm job array call fetch, while the others wait for it as for a peer. They call fetch only
-// if that takes too long.
-func OnceInArray(ctx context.Context, subject string, fetch func()) {
-	Once(ctx, Array().Job, subject, peerWait, func() string { fetch(); return "" })
 }
 
 // awaitLink returns the text of a link, or "" if it does not appear in time or the claim is withdrawn.

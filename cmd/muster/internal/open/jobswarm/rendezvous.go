@@ -17,6 +17,7 @@ import (
 
 	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
 	"github.com/muster-hpc/muster/internal/await"
+	"github.com/muster-hpc/muster/internal/firewall"
 )
 
 const (
@@ -105,6 +106,27 @@ func (r *rendezvous) register(ctx context.Context, self registration) (roster, e
 		return roster{}, errNoAddresses
 	}
 	return roster{}, ErrNoPeers
+}
+
+// checkFirewall returns a sentence if this node cannot connect to the next one in the roster, and otherwise "". A node that accepts no
+// connections still meets the others, because it connects to a coordinator itself.
+func (r *rendezvous) checkFirewall(ctx context.Context, members roster) string {
+	for step := 1; step < len(r.nodes); step++ {
+		next := (r.self + step) % len(r.nodes)
+		addr, present := members.Addrs[next]
+		if !present {
+			continue
+		}
+		conn, err := dial(ctx, addr)
+		if err == nil {
+			_ = conn.Close()
+		}
+		if ctx.Err() == nil && firewall.IsBlocked(err) {
+			return firewall.BetweenTasks(r.nodes[r.self], r.nodes[next])
+		}
+		break
+	}
+	return ""
 }
 
 // ask returns a coordinator's roster, or an empty one.

@@ -3,10 +3,13 @@ package jobswarm
 import (
 	"bytes"
 	"fmt"
+	"net"
 	"net/netip"
 	"slices"
 	"strings"
 	"testing"
+
+	"golang.org/x/sys/unix"
 )
 
 func TestReservedPortsAreAvoided(t *testing.T) {
@@ -55,5 +58,30 @@ func TestMessagesOfOtherJobsAreRefused(t *testing.T) {
 	b := own.encode(registration{Port: 7})
 	if own.decode(bytes.NewReader(b), 1, new(registration)) != nil || other.decode(bytes.NewReader(b), 1, new(registration)) == nil {
 		t.Error("want only the job's own key to be accepted")
+	}
+}
+
+func TestOnlyDroppedConnectionsMeanAFirewall(t *testing.T) {
+	for state, want := range map[string]string{"listens": "", "has ended": "", "drops": "the task on c cannot reach the one on b"} {
+		var plain net.ListenConfig
+		plain.SetMultipathTCP(false) // such a socket takes no filter
+		l, err := plain.Listen(t.Context(), "tcp", "127.0.0.1:0")
+		must(t, err)
+		defer l.Close()
+		switch state {
+		case "has ended":
+			l.Close()
+		case "drops":
+			raw, err := l.(*net.TCPListener).SyscallConn()
+			must(t, err)
+			dropAll := unix.SockFprog{Len: 1, Filter: &unix.SockFilter{Code: unix.BPF_RET}}
+			must(t, raw.Control(func(fd uintptr) { err = unix.SetsockoptSockFprog(int(fd), unix.SOL_SOCKET, unix.SO_ATTACH_FILTER, &dropAll) }))
+			must(t, err)
+		}
+		r := rendezvous{nodes: []string{"absent", "b", "c"}, self: 2}
+		got := r.checkFirewall(t.Context(), roster{Addrs: map[int]netip.AddrPort{1: netip.MustParseAddrPort(l.Addr().String()), 2: {}}})
+		if !strings.HasPrefix(got, want) || (got == "") != (want == "") {
+			t.Errorf("the next node %s: %q", state, got)
+		}
 	}
 }

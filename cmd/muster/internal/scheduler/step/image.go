@@ -213,7 +213,8 @@ func (r *Hooks) warn(s *step, image string, offline bool, fallback string) {
 	if fallback == "" {
 		return
 	}
-	wasTold := len(s.Hosts) > 1 && jobswarm.WasTold(s.Getenv, s.Stage(), image)
+	hasOtherTellers := len(s.Hosts) > 1 || jobswarm.ArrayJob(s.Getenv) != ""
+	wasTold := hasOtherTellers && jobswarm.WasTold(s.Getenv, s.Stage(), image)
 	if !wasTold {
 		r.plugin.say("image %s: %s", image, fallback)
 	}
