@@ -80,30 +80,38 @@ func (r *Report) explain(by route, run, earlier, ofImage []*visit) {
 	slices.SortStableFunc(r.Delays, func(a, b Delay) int { return cmp.Compare(b.Seconds, a.Seconds) })
 }
 
-// unreachableAgent is part of the HostState.Fallback of a start whose agent could not connect to the others.
-const unreachableAgent = "cannot reach the one on"
+// unreachablePeer is part of the HostState.Fallback of a start whose agent or task could not connect to another.
+const unreachablePeer = "cannot reach the one on"
 
-// blameIsolation corrects the delays of agents that have waited for each other in vain, and have then each turned to the image's source.
+// blameIsolation corrects the delays of nodes that have waited for each other in vain, and have then turned to the image's source.
 func (e explainer) blameIsolation(delays []Delay) {
-	if !slices.ContainsFunc(e.witnesses(), func(v *visit) bool { return strings.Contains(v.State.Fallback, unreachableAgent) }) {
+	if !slices.ContainsFunc(e.witnesses(), func(v *visit) bool { return strings.Contains(v.State.Fallback, unreachablePeer) }) {
 		return
 	}
+	peer := "agent"
+	if e.by.agentless {
+		peer = "task"
+	}
+	isolation := "the " + peer + "s could not reach each other"
 	for i, d := range delays {
-		movesData := d.Phase == phaseRead || d.Phase == phaseDownload
-		asksPeers := movesData || d.Phase == phaseResolve || d.Phase == phaseChecks
+		movesData := d.Phase == phaseRead || d.Phase == phaseDownload || d.Phase == phaseIndex
+		asksPeers := movesData || slices.Contains([]string{phaseResolve, phaseChecks, control.PartRendezvous}, d.Phase)
 		tookOwnCopy := movesData && d.Kind == CauseOrigin && e.r.Bytes.Peer == 0
 		waitedInVain := asksPeers && d.Kind == CauseUnknown
+		remedy := "see the note on the " + peer + " that cannot reach another"
 		switch {
+		case d.Kind == causeNoIndex:
+			d.Cause, remedy = isolation+", and "+d.Cause, remedy+"; for the index, "+d.Remedy
 		case tookOwnCopy:
-			d.Cause = "the agents could not reach each other, and " + d.Cause
+			d.Cause = isolation + ", and " + d.Cause
 		case waitedInVain && d.Phase == phaseResolve:
-			d.Cause = "the agents could not reach each other to resolve the image"
+			d.Cause = isolation + " to resolve the image"
 		case waitedInVain:
-			d.Cause = "the agents could not reach each other to share the image"
+			d.Cause = isolation + " to share the image"
 		default:
 			continue
 		}
-		d.Kind, d.Remedy = causeNoPeers, "see the note on the agent that cannot reach another"
+		d.Kind, d.Remedy = causeNoPeers, remedy
 		delays[i] = d
 	}
 }
@@ -204,6 +212,9 @@ func (e explainer) causeOf(phase string, seconds float64) Delay {
 // absentNodes is part of the HostState.Fallback of a start that only some of a step's nodes have shared.
 const absentNodes = "nodes met to share"
 
+// failedAgent is part of the HostState.Fallback of a start that has gone on without its node's agent.
+const failedAgent = "agent did not provide it"
+
 func (e explainer) rendezvous(seconds float64) Delay {
 	node := e.longest.State.Host
 	cameLate := func(v *visit) bool { return time.Duration(v.start-e.longest.start).Seconds() >= enough*seconds }
@@ -212,6 +223,11 @@ func (e explainer) rendezvous(seconds float64) Delay {
 		return Delay{
 			Kind: causeLateNode, Cause: fmt.Sprintf("node %s waited for a late node of the step, to share the download", node),
 			Remedy: "start the container on all nodes together, or set MUSTER_RUN_SHARE=false so that they do not wait",
+		}
+	case len(e.run) == 1 && strings.Contains(e.longest.State.Fallback, failedAgent):
+		return Delay{
+			Kind: causeAgent, Cause: fmt.Sprintf("node %s waited in vain for the job's other nodes, after its agent had failed", node),
+			Remedy: "ask the administrator to run 'muster doctor' on node " + node,
 		}
 	case len(e.run) == 1 || strings.Contains(e.longest.State.Fallback, absentNodes):
 		return Delay{
@@ -249,7 +265,7 @@ func (e explainer) resolving(seconds float64) Delay {
 	case measured(retried.Record).FailedAt.Seconds() >= enough*seconds:
 		return Delay{Kind: CauseOrigin, Cause: fmt.Sprintf("attempts failed (%.300s)", retried.failure.Text), Remedy: e.slowOriginRemedy()}
 	case slices.ContainsFunc(e.run, func(v *visit) bool { return v.State.Offline }):
-		return Delay{Kind: CauseOrigin, Cause: "the registry was unavailable, so a cached version was started", Remedy: slowSourceRemedy(source)}
+		return Delay{Kind: CauseOrigin, Cause: "the registry was unavailable or too slow, so the version that was resolved before was started", Remedy: slowSourceRemedy(source)}
 	case e.most(func(v *visit) float64 { return measured(v.Record).Resolving.Seconds() }) < enough*seconds:
 		return e.unexplained("while node %s waited for the image to be resolved")
 	case isFile(e.r.Image):
@@ -355,6 +371,7 @@ func (e explainer) downloading(seconds float64) Delay {
 // bottleneck returns what a transfer has measurably waited for.
 func (e explainer) bottleneck(seconds float64) (_ Delay, found bool) {
 	writer := slices.MaxFunc(e.run, func(a, b *visit) int { return cmp.Compare(a.Work.Write, b.Work.Write) })
+	behindLink := slowLink(e.r.Hosts, seconds)
 	switch fetcher := slowSoleFetcher(e.r.Hosts, seconds); {
 	case writer.Work.Write.Seconds() >= enough*seconds:
 		return Delay{Kind: CauseDisk, Cause: slowDiskCause(writer.State.Host), Remedy: remedies[CauseDisk]}, true
@@ -362,11 +379,10 @@ func (e explainer) bottleneck(seconds float64) (_ Delay, found bool) {
 		return Delay{Kind: CauseLink, Cause: slowLinksCause(e.r.Image), Remedy: slowLinksRemedy}, true
 	case fetcher != "":
 		return Delay{Kind: CauseLink, Cause: slowLinkCause(fetcher), Remedy: remedies[CauseLink]}, true
-	case e.waitedForOrigin(seconds, func(v *visit) float64 { return measured(v.Record).Fetching.Seconds() }):
+	case e.waitedForOrigin(seconds, behindLink, func(v *visit) float64 { return measured(v.Record).Fetching.Seconds() }):
 		return Delay{Kind: CauseOrigin, Cause: "the " + originOf(e.r.Image) + " was the bottleneck" + fromOrigin(e.r), Remedy: e.slowOriginRemedy()}, true
-	}
-	if node := slowLink(e.r.Hosts, seconds); node != "" {
-		return Delay{Kind: CauseLink, Cause: slowLinkCause(node), Remedy: remedies[CauseLink]}, true
+	case behindLink != "":
+		return Delay{Kind: CauseLink, Cause: slowLinkCause(behindLink), Remedy: remedies[CauseLink]}, true
 	}
 	for _, s := range e.r.Slow {
 		if s.Host == e.longest.State.Host && s.Cause != CauseUnknown && s.More >= enough*seconds {
@@ -382,8 +398,11 @@ func slowLink(hosts []Host, seconds float64) string {
 		return ""
 	}
 	mid := middle(hosts)
-	for _, h := range hosts {
-		if lostOnLink(h, mid) >= enough*seconds && h.Bytes.Origin > 0 { // with peers alone, the link may have been a peer's
+	slow := slices.DeleteFunc(slices.Clone(hosts), func(h Host) bool { return lostOnLink(h, mid) < enough*seconds })
+	// A peer's slow link would look the same to a node that has not asked the origin, but also to the other nodes.
+	isOnlyOne := len(slow) == 1 && len(hosts) > 2
+	for _, h := range slow {
+		if h.Bytes.Origin > 0 || isOnlyOne {
 			return h.Host
 		}
 	}
@@ -434,12 +453,12 @@ func slowLinkCause(node string) string {
 }
 
 // waitedForOrigin reports whether a node's wait for the origin explains some seconds. The median node must have waited noticeably too,
-// because one node's wait may be due to its own link.
-func (e explainer) waitedForOrigin(seconds float64, waitOf func(*visit) float64) bool {
+// because one node's wait may be due to its own link. That of the node behindLink is known to be.
+func (e explainer) waitedForOrigin(seconds float64, behindLink string, waitOf func(*visit) float64) bool {
 	const noticeable = 0.1
 	byNode := map[string]float64{}
 	for _, v := range e.witnesses() {
-		if wait := waitOf(v); wait > byNode[v.State.Host] {
+		if wait := waitOf(v); wait > byNode[v.State.Host] && v.State.Host != behindLink {
 			byNode[v.State.Host] = wait
 		}
 	}

@@ -113,3 +113,19 @@ func TestSlowLinkOfTheOnlyNodeThatAsksTheRegistry(t *testing.T) {
 		}
 	}
 }
+
+func TestSlowLinkOfOneOfSeveralNodesThatAskTheRegistry(t *testing.T) {
+	stage, hosts := stageOf(3)
+	for i := range hosts {
+		c := &hosts[i].Records[0]
+		c.State.Bytes, c.Work = control.Sources{Origin: 4e6, Peer: 8e6}, control.Work{Origin: 2 * second, Peer: second, Paced: 8e6}
+		c.StartWait = &control.StartWait{Spans: []control.Phase{{End: 10 * second}}, Fetching: 2 * second}
+		if i == 2 {
+			c.StartWait.Fetching, c.Work.Origin, c.Work.Peer = 9*second, 9*second, 9*second
+		}
+	}
+	r, err := report.Of(stage, hosts, 0)
+	if err != nil || r.Delays[0].Kind != report.CauseLink || !strings.Contains(r.Delays[0].Cause, "node0002") {
+		t.Errorf("%v, %+v", err, r.Delays)
+	}
+}

@@ -57,9 +57,9 @@ func (e explainer) readSource() string {
 		return sourceDisk + writer.State.Host
 	case areLinksSlow(hosts, r.Reads.Seconds):
 		return sourceLinks
-	case e.waitedForOrigin(r.Reads.Seconds, (*visit).originWaitOfReads):
+	case e.waitedForOrigin(r.Reads.Seconds, behindLink, (*visit).originWaitOfReads):
 		return originOf(r.Image)
-	case e.waitedForOrigin(r.Reads.Seconds, func(v *visit) float64 { return (v.Waits.Origin + v.Waits.Following).Seconds() }):
+	case e.waitedForOrigin(r.Reads.Seconds, behindLink, func(v *visit) float64 { return (v.Waits.Origin + v.Waits.Following).Seconds() }):
 		return originOf(r.Image) + throughEarlier
 	case behindLink != "":
 		return sourceLink + behindLink

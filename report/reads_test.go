@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/muster-hpc/muster/agent/control"
+	"github.com/muster-hpc/muster/internal/firewall"
 	"github.com/muster-hpc/muster/report"
 )
 
@@ -100,5 +101,39 @@ func TestReadsBeforeAnImageIsComplete(t *testing.T) {
 	r, err := report.Of(stage, hosts, 0)
 	if err != nil || r.Reads.Source != "registry" {
 		t.Errorf("%v, %+v", err, r.Reads)
+	}
+}
+
+func TestSlowLinkOfANodeThatReadsFromPeers(t *testing.T) {
+	for slow, want := range map[int]string{1: "network link of node node0000", 2: "other nodes"} {
+		stage, hosts := stageOf(5)
+		stage.Asked = control.Mounted
+		for i := range hosts {
+			c, took := &hosts[i].Records[0], second
+			if i < slow {
+				took = 20 * second
+			}
+			c.State.Took, c.State.Phases, c.State.Bytes = second, nil, control.Sources{Peer: 20e6}
+			c.Waits = control.Waits{Reads: took, Work: control.Work{Peer: took, Paced: 20e6}}
+		}
+		r, err := report.Of(stage, hosts, 0)
+		if err != nil || r.Reads.Source != want {
+			t.Errorf("%d slow nodes: %v, %+v", slow, err, r.Reads)
+		}
+	}
+}
+
+func TestFirewallBetweenTasksIsNamedBeforeTheIndex(t *testing.T) {
+	stage, hosts := stageOf(2)
+	stage.Asked, stage.Agentless = control.Mounted, true
+	for i := range hosts {
+		c := &hosts[i].Records[0]
+		c.State.Phases = []control.Phase{{Name: control.PointResolved, End: second / 10}, {Name: control.PointIndexed, End: 10 * second}}
+		c.StartWait = &control.StartWait{Spans: []control.Phase{{End: 10 * second}}, Unindexed: stage.Image}
+	}
+	hosts[0].Records[0].State.Fallback = firewall.BetweenTasks("node0000", "node0001")
+	r, err := report.Of(stage, hosts, 0)
+	if err != nil || !strings.HasPrefix(r.Delays[0].Cause, "the tasks could not reach each other") {
+		t.Errorf("%v, %+v", err, r.Delays)
 	}
 }
