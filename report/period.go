@@ -125,7 +125,7 @@ func countNeeded(visits []*visit) {
 		v.needed = min(v.received(), lacked, d.lacked-d.counted)
 		if v.needed > 0 {
 			d.counted += v.needed
-			d.until = max(d.until, instant(v.Began.Add(max(v.State.Took+runGap, measured(v.Record).Released))))
+			d.until = max(d.until, instant(v.Began.Add(cmp.Or(measured(v.Record).Released, v.State.Took+runGap))))
 		}
 		downloads[at] = d
 	}
