@@ -335,6 +335,9 @@ func (e explainer) withoutIndex(image string, seconds float64) Delay {
 	}
 	if limit, found := e.bottleneck(seconds); found {
 		d.Cause += ", and " + limit.Cause
+		if limit.Kind == CauseLink || limit.Kind == CauseDisk {
+			d.Remedy = limit.Remedy + "; for the index, " + d.Remedy
+		}
 	} else {
 		d.Cause += fromOrigin(e.r)
 	}
@@ -376,7 +379,7 @@ func (e explainer) bottleneck(seconds float64) (_ Delay, found bool) {
 	case writer.Work.Write.Seconds() >= enough*seconds:
 		return Delay{Kind: CauseDisk, Cause: slowDiskCause(writer.State.Host), Remedy: remedies[CauseDisk]}, true
 	case areLinksSlow(e.r.Hosts, seconds):
-		return Delay{Kind: CauseLink, Cause: slowLinksCause(e.r.Image), Remedy: slowLinksRemedy}, true
+		return slowLinks(e.r), true
 	case fetcher != "":
 		return Delay{Kind: CauseLink, Cause: slowLinkCause(fetcher), Remedy: remedies[CauseLink]}, true
 	case e.waitedForOrigin(seconds, behindLink, func(v *visit) float64 { return measured(v.Record).Fetching.Seconds() }):
@@ -440,10 +443,19 @@ func slowSoleFetcher(hosts []Host, seconds float64) string {
 	return fetchers[0].Host
 }
 
-const slowLinksRemedy = "ask the administrator to check the network links of the job's nodes"
-
-func slowLinksCause(image string) string {
-	return "most nodes received data as slowly from each other as from the " + originOf(image)
+// slowLinks explains a wait for which areLinksSlow holds. If one node has sent most of the data, its own link would explain it too.
+func slowLinks(r *Report) Delay {
+	sender := slices.MaxFunc(r.Hosts, func(a, b Host) int { return cmp.Compare(a.Bytes.Sent, b.Bytes.Sent) })
+	if sender.Bytes.Sent*3 > r.Bytes.Sent*2 {
+		return Delay{
+			Kind: CauseLink, Cause: "data was slow to get from node " + sender.Host + " to the other nodes",
+			Remedy: "ask the administrator to check the network link of node " + sender.Host + ", and then those of the job's other nodes",
+		}
+	}
+	return Delay{
+		Kind: CauseLink, Cause: "most nodes received data as slowly from each other as from the " + originOf(r.Image),
+		Remedy: "ask the administrator to check the network links of the job's nodes",
+	}
 }
 
 func slowDiskCause(node string) string { return "node " + node + " was slow to write to its disk" }

@@ -129,3 +129,18 @@ func TestSlowLinkOfOneOfSeveralNodesThatAskTheRegistry(t *testing.T) {
 		t.Errorf("%v, %+v", err, r.Delays)
 	}
 }
+
+func TestSlowSenderIsNamed(t *testing.T) {
+	stage, hosts := stageOf(3)
+	for i := range hosts {
+		c := &hosts[i].Records[0]
+		c.State.Bytes, c.State.Sent, c.Work = control.Sources{Peer: 10e6}, 0, control.Work{Peer: 10 * second, Paced: 10e6}
+		if i == 1 {
+			c.State.Bytes, c.State.Sent, c.Work = control.Sources{Origin: 10e6}, 20e6, control.Work{Origin: 5 * second}
+		}
+	}
+	r, err := report.Of(stage, hosts, 0)
+	if err != nil || !strings.Contains(r.Delays[0].Cause, "from node node0001") || !strings.Contains(r.Delays[0].Remedy, "node0001") {
+		t.Errorf("%v, %+v", err, r.Delays)
+	}
+}

@@ -118,7 +118,8 @@ func readDelay(r *Report, by route) []Delay {
 	case sourceUnknown:
 		d.Kind, d.Cause, d.Remedy = CauseUnknown, "unexplained, in reads on node "+r.Reads.Host, by.inspect()
 	case sourceLinks:
-		d.Kind, d.Cause, d.Remedy = CauseLink, "the job read files that had not arrived, and "+slowLinksCause(r.Image), slowLinksRemedy
+		links := slowLinks(r)
+		d.Kind, d.Cause, d.Remedy = links.Kind, "the job read files that had not arrived, and "+links.Cause, links.Remedy
 	case sourceSeeds:
 		d.Kind, d.Remedy = CauseParent, "ask the administrator to check the seeds and their link to the "+originOf(r.Image)
 	case sourceAgent:
