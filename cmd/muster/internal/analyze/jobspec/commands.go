@@ -193,6 +193,9 @@ func (r *scriptReader) launch(at place, o options) place {
 	at.nodes, at.launched = cmp.Or(n, at.nodes), true
 	r.job.skipDefinitions(o)
 	r.job.noteReadiness(o)
+	if _, readsFile := o["multi-prog"]; readsFile {
+		r.job.skip("Line %d: the file of --multi-prog is not read, so containers that it starts are not counted.", at.line)
+	}
 	switch image := o.image(); {
 	case o["image"] == "" && o["container-image"]+o["container-name"] != "":
 		r.pyxis(at, o)

@@ -64,6 +64,7 @@ func (r *scriptReader) behind(at place, program string, args []string) place {
 			at.assumption = "each program of " + program + " is assumed to run on all nodes"
 			break
 		}
+		at = at.onHosts(program, launcherOptions(args))
 		i := slices.IndexFunc(args, func(arg string) bool { return arg == "-n" || arg == "-np" })
 		if i < 0 || i+1 == len(args) {
 			break
@@ -82,18 +83,44 @@ func (r *scriptReader) behind(at place, program string, args []string) place {
 
 var perNodeOption = regexp.MustCompile(`(?:^| )--?(?:npernode|ppn|perhost|N)[ =](\d+)|ppr:(\d+):node`)
 
-// ranksPerNode returns how many ranks an MPI launcher puts on a node, or 0 if that is unknown.
-func (r *scriptReader) ranksPerNode(args []string) int {
-	text := r.components[0]["ntasks-per-node"]
+// launcherOptions returns the arguments of an MPI launcher that precede the container runtime.
+func launcherOptions(args []string) []string {
 	isRuntime := func(arg string) bool {
 		name := path.Base(arg)
 		_, isEngine := engines[name]
 		return isEngine || slices.Contains(shells, name) || slices.Contains(strings.Fields("apptainer singularity muster enroot shifter"), name)
 	}
-	if i := slices.IndexFunc(args, isRuntime); i >= 0 { // the rest are not the launcher's options
-		args = args[:i]
+	if i := slices.IndexFunc(args, isRuntime); i >= 0 {
+		return args[:i]
 	}
-	if m := perNodeOption.FindStringSubmatch(strings.Join(args, " ")); m != nil {
+	return args
+}
+
+var hostsOption = regexp.MustCompile(`(?:^| )(?:-H|--?hosts?)[ =](\S+)`)
+
+// onHosts limits a place to the nodes that an MPI launcher's options list.
+func (at place) onHosts(program string, options []string) place {
+	hosts := map[string]bool{}
+	for _, m := range hostsOption.FindAllStringSubmatch(strings.Join(options, " "), -1) {
+		if strings.ContainsAny(m[1], "$[") {
+			at.assumption = "the hosts of " + program + " are assumed to be all nodes"
+			return at
+		}
+		for host := range strings.SplitSeq(m[1], ",") {
+			name, _, _ := strings.Cut(host, ":")
+			hosts[name] = true
+		}
+	}
+	if len(hosts) > 0 {
+		at.nodes = min(at.nodes, len(hosts))
+	}
+	return at
+}
+
+// ranksPerNode returns how many ranks an MPI launcher puts on a node, or 0 if that is unknown.
+func (r *scriptReader) ranksPerNode(args []string) int {
+	text := r.components[0]["ntasks-per-node"]
+	if m := perNodeOption.FindStringSubmatch(strings.Join(launcherOptions(args), " ")); m != nil {
 		text = m[1] + m[2]
 	}
 	ranks, _ := strconv.Atoi(text)

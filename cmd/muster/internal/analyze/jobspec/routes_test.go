@@ -73,6 +73,13 @@ var routeExamples = []struct{ script, want, note string }{
 	{"f() { n=$1; shift; srun -N$n apptainer run \"$@\"; }\nf 2 a.sif x\nf $SLURM_NNODES b.sif", "b.sif 0 file, a.sif 2 file", ""},
 	{"f() { apptainer run a.sif; }\nsrun bash -c f", "a.sif 0 file", "the function"},
 	{"f() { f; f; f; f; f; f; f; f; }\nf", "", ""},
+	{"I=a\nf() { local I=b; srun -N1 --image=$I x; }\nf\nsrun --image=$I x", "a 0, b 1", ""},
+	{"I=a\nf() { declare I; I=$1; srun -N1 --image=$I x; }\nf b\nsrun --image=$I x", "a 0, b 1", ""},
+	{"I=a\nf() { declare -g I=b; }\nf\nsrun --image=$I x", "b 0", ""},
+	{"g() { srun --image=$I x; }\nf() { local I=b; g; }\nI=a\nf", "b 0", ""},
+	{"mpirun --host n1:4,n2,n1 apptainer run a.sif -H x", "a.sif 2 file", ""},
+	{"mpiexec -hosts $H apptainer run a.sif", "a.sif 0 file", "hosts of mpiexec"},
+	{"srun --multi-prog p.conf", "", "--multi-prog"},
 	{"srun --environment=torch x", "", "--environment=torch"},
 }
 

@@ -39,6 +39,7 @@ type walker struct {
 	visit     func(command)
 	functions map[string]*syntax.Stmt
 	called    map[string]bool
+	hidden    map[string][]string // the variables that the current function's locals hide; nil outside a function
 }
 
 // commands calls visit with each simple command.
@@ -51,14 +52,14 @@ func (sh *shell) commands(text string, visit func(command)) error {
 	if err != nil {
 		return fmt.Errorf("line %w", err)
 	}
-	w := walker{sh, visit, map[string]*syntax.Stmt{}, map[string]bool{}}
+	w := walker{sh, visit, map[string]*syntax.Stmt{}, map[string]bool{}, nil}
 	if i := slices.IndexFunc(file.Stmts, isExit); i >= 0 {
 		file.Stmts = file.Stmts[:i+1]
 	}
 	w.walk(file, flow{})
 	for _, name := range slices.Sorted(maps.Keys(w.functions)) {
 		if !w.called[name] {
-			w.walk(w.functions[name], flow{conditional: true, indirect: true})
+			w.function(w.functions[name], flow{conditional: true, indirect: true})
 		}
 	}
 	return nil
@@ -82,6 +83,7 @@ func (w walker) walk(node syntax.Node, f flow) {
 		w.walk(n.Y, f)
 		return
 	case *syntax.Subshell, *syntax.CmdSubst:
+		w.hidden = nil // all of its variables are restored
 		defer func(dir string, vars map[string][]string) { w.dir, w.vars = dir, vars }(w.dir, w.vars)
 		if w.affords(len(w.vars)) {
 			w.spend(len(w.vars))
@@ -97,6 +99,10 @@ func (w walker) walk(node syntax.Node, f flow) {
 		f.inLoop = true
 	case *syntax.DeclClause:
 		assigns = n.Args
+		if w.hidden != nil && declaresLocals(n) {
+			w.declareLocals(n, f)
+			return
+		}
 	case *syntax.Redirect:
 		if n.Hdoc != nil {
 			w.visit(command{line: n.Pos().Line(), input: literalText(n.Hdoc)})
@@ -146,7 +152,44 @@ func (w walker) call(c command) {
 	defer func(args []string) { w.args = args }(w.args)
 	w.args = c.words
 	c.depth++
-	w.walk(body, c.flow)
+	w.function(body, c.flow)
+}
+
+// function reads a function's body, and then restores the variables that its locals have hidden.
+func (w walker) function(body *syntax.Stmt, f flow) {
+	w.hidden = map[string][]string{}
+	w.walk(body, f)
+	for name, value := range w.hidden {
+		w.vars[name] = value
+		if value == nil {
+			delete(w.vars, name)
+		}
+	}
+}
+
+func declaresLocals(n *syntax.DeclClause) bool {
+	isGlobal := func(a *syntax.Assign) bool {
+		return a.Name == nil && a.Value != nil && strings.HasPrefix(a.Value.Lit(), "-") && strings.Contains(a.Value.Lit(), "g")
+	}
+	return slices.Contains([]string{"local", "declare", "typeset"}, n.Variant.Value) && !slices.ContainsFunc(n.Args, isGlobal)
+}
+
+// declareLocals assigns unconditionally, because a new local does not depend on the value that it hides.
+func (w walker) declareLocals(n *syntax.DeclClause, f flow) {
+	for _, a := range n.Args {
+		w.walk(a, f)
+		if a.Name == nil {
+			continue
+		}
+		_, isRepeated := w.hidden[a.Name.Value]
+		if !isRepeated {
+			w.hidden[a.Name.Value] = w.vars[a.Name.Value]
+		}
+		if a.Naked && !isRepeated {
+			w.vars[a.Name.Value] = nil
+		}
+		w.assign(a, f.conditional && isRepeated)
+	}
 }
 
 // shift drops a function's first argument. After any other form of the command, the arguments are unknown.
