@@ -41,7 +41,7 @@ func (a *app) cacheLs() (c *cobra.Command) {
 			}
 			l.Usage.Quota = cmp.Or(a.agentsQuota(c.Context(), st.Dir()), l.Usage.Quota)
 			jobRecords, _ := jobswarm.HistoryDir() // empty without a home directory
-			l.FindPlaces(jobRecords, c.Flags().Changed("store-dir") || c.Flags().Changed("config"))
+			l.FindPlaces(jobRecords, c.Flags().Changed("store-dir") || c.Flags().Changed("config"), wrapper.ConversionDirs()...)
 			return a.result(l, l.Print)
 		}),
 	}

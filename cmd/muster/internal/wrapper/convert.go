@@ -141,9 +141,9 @@ func draftOf(lock *apptainer.Lock) string { return filepath.Join(lock.Dir, "imag
 // convert writes a SIF to an empty file. It keeps the layers where the real program would unpack them, which takes more
 // room.
 func (c *call) convert(ctx context.Context, s source, file string) error {
-	scratch, err := newScratch(c.value("tmpdir"), "muster-convert")
+	scratch, err := newScratch(c.value("tmpdir"), conversionPrefix)
 	if err != nil {
-		scratch, err = newScratch(filepath.Dir(file), ".muster-convert")
+		scratch, err = newScratch(filepath.Dir(file), "."+conversionPrefix)
 	}
 	if err != nil {
 		return err

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"slices"
 	"strconv"
 	"strings"
 	"time"
@@ -25,13 +26,9 @@ const abandonedAge = 24 * time.Hour
 // newScratch creates a scratch in parent, or else in the default directory for temporary files. It first removes those that
 // this user has abandoned there. Their names have the node's, because locks on directories do not reach other nodes.
 func newScratch(parent, prefix string) (scratch, error) {
-	node, _ := os.Hostname()
-	parent, prefix = cmp.Or(parent, os.TempDir()), fmt.Sprintf("%s-%d@%s@", prefix, os.Geteuid(), node)
-	entries, _ := os.ReadDir(parent)
-	for _, e := range entries {
-		if strings.HasPrefix(e.Name(), prefix) && e.IsDir() {
-			removeIfAbandoned(filepath.Join(parent, e.Name()))
-		}
+	parent, prefix = cmp.Or(parent, os.TempDir()), ownPrefix(prefix)
+	for _, dir := range scratchesIn(parent, prefix) {
+		removeIfAbandoned(dir)
 	}
 	path, err := os.MkdirTemp(parent, fmt.Sprintf("%s%s%d-", prefix, pidNamespace(), os.Getpid()))
 	if err != nil {
@@ -44,6 +41,32 @@ func newScratch(parent, prefix string) (scratch, error) {
 	}
 	_ = unix.Flock(int(dir.Fd()), unix.LOCK_EX) // where that fails, nobody else gets the lock either
 	return scratch{dir}, nil
+}
+
+func ownPrefix(prefix string) string {
+	node, _ := os.Hostname()
+	return fmt.Sprintf("%s-%d@%s@", prefix, os.Geteuid(), node)
+}
+
+func scratchesIn(parent, prefix string) (dirs []string) {
+	entries, _ := os.ReadDir(parent)
+	for _, e := range entries {
+		if strings.HasPrefix(e.Name(), prefix) && e.IsDir() {
+			dirs = append(dirs, filepath.Join(parent, e.Name()))
+		}
+	}
+	return dirs
+}
+
+const conversionPrefix = "muster-convert"
+
+// ConversionDirs returns the temporary directories of the user's running and killed conversions on this node, in the usual places.
+func ConversionDirs() (dirs []string) {
+	for _, parent := range []string{"/tmp", "/var/tmp", os.TempDir(), os.Getenv("APPTAINER_TMPDIR"), os.Getenv("SINGULARITY_TMPDIR")} {
+		dirs = append(dirs, scratchesIn(parent, ownPrefix(conversionPrefix))...)
+	}
+	slices.Sort(dirs)
+	return slices.Compact(dirs)
 }
 
 func removeIfAbandoned(path string) {

@@ -50,3 +50,17 @@ func TestScratchNamesItsCreator(t *testing.T) {
 		}
 	}
 }
+
+func TestKilledConversionIsFound(t *testing.T) {
+	parent := t.TempDir()
+	t.Setenv("APPTAINER_TMPDIR", parent)
+	t.Setenv("SINGULARITY_TMPDIR", parent)
+	s, err := newScratch(parent, conversionPrefix)
+	if err != nil {
+		t.Fatal(err)
+	}
+	s.dir.Close()
+	if dirs := ConversionDirs(); strings.Count(strings.Join(dirs, " "), s.path()) != 1 {
+		t.Errorf("got %q, want %s once", dirs, s.path())
+	}
+}

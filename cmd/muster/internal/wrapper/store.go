@@ -129,7 +129,11 @@ func dropLeftovers(st *store.Store, cache apptainer.Cache, mounting string) {
 }
 
 // DropLeftovers removes the images that killed jobs have left on this node, if one of the user's Apptainer caches has their layers.
+// It also removes what killed conversions have left.
 func DropLeftovers(st *store.Store) {
+	for _, dir := range ConversionDirs() {
+		removeIfAbandoned(dir)
+	}
 	for _, cache := range apptainer.FindCaches() {
 		dropLeftovers(st, cache, "")
 	}

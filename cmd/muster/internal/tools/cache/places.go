@@ -32,8 +32,8 @@ type Place struct {
 }
 
 // FindPlaces fills in l.Places. jobRecords is the directory of the records for 'muster report'. isByFlag says that
-// l.Dir is from the command line.
-func (l *Listing) FindPlaces(jobRecords string, isByFlag bool) {
+// l.Dir is from the command line. conversions are the temporary directories of conversions.
+func (l *Listing) FindPlaces(jobRecords string, isByFlag bool, conversions ...string) {
 	const clean = "muster cache clean"
 	l.Places = []Place{{Dir: l.Dir, Size: l.Usage.Used, Command: clean}}
 	if isByFlag {
@@ -72,6 +72,9 @@ func (l *Listing) FindPlaces(jobRecords string, isByFlag bool) {
 		}
 		variable := strings.ToUpper(program) + "_CACHEDIR=" + quote(filepath.Dir(string(c)))
 		add(Place{Dir: string(c), Command: variable + " " + program + " cache clean", Full: c.WasFull()})
+	}
+	for _, dir := range conversions {
+		add(Place{Dir: dir, Command: clean})
 	}
 	add(Place{Dir: string(userindex.Home()), Command: clean})
 	add(Place{Dir: jobRecords, Command: "rm -r " + quote(jobRecords)})
