@@ -220,10 +220,16 @@ func (s *Store) AllocateUnlinked(layers ...ztoc.BlobRef) {
 	}
 }
 
+// allocateIfRoom allocates a file as long as its size again would stay free. It does so in steps, because other users' jobs do the same.
 func allocateIfRoom(f *os.File, size int64) {
-	var disk unix.Statfs_t
-	if unix.Fstatfs(int(f.Fd()), &disk) == nil && 2*size <= int64(disk.Bavail)*disk.Bsize {
-		_ = unix.Fallocate(int(f.Fd()), 0, 0, size)
+	step := max(size/16, 1<<20)
+	for done := int64(0); done < size; done += step {
+		var disk unix.Statfs_t
+		err := unix.Fstatfs(int(f.Fd()), &disk)
+		if err != nil || 2*size-done > int64(disk.Bavail)*disk.Bsize {
+			return
+		}
+		_ = unix.Fallocate(int(f.Fd()), 0, done, min(step, size-done))
 	}
 }
 
