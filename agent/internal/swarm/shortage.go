@@ -11,6 +11,7 @@ import (
 
 	"github.com/muster-hpc/muster/agent/internal/swarm/resolve"
 	"github.com/muster-hpc/muster/agent/store"
+	"github.com/muster-hpc/muster/ztoc"
 )
 
 const (
@@ -74,12 +75,25 @@ func (sw *Swarm) spaceUsers(except *Job) []string {
 		parts = append(parts, fmt.Sprintf("%d more staged", len(jobs)-maxNamedUsers))
 	}
 	if pins, _ := sw.o.Store.Pins(); len(pins) > 0 {
-		parts = append(parts, fmt.Sprintf("%d pinned", len(pins)))
+		parts = append(parts, fmt.Sprintf("%d pinned with %.1f MB", len(pins), float64(pinnedBytes(sw.o.Store, pins))/1e6))
 	}
 	if st := sw.o.Store; isFullOfOtherFiles(st) {
 		parts = slices.Insert(parts, 0, fmt.Sprintf("other files fill the disk, where the cache has only %.1f MB", float64(st.Used())/1e6))
 	}
 	return append(parts, largestCaches(sw.o.Store.UserStores())...)
+}
+
+// pinnedBytes returns the size of the blobs that pins name.
+func pinnedBytes(st *store.Store, pins []store.Pin) (total int64) {
+	counted := map[ztoc.Digest]bool{}
+	for _, pin := range pins {
+		for _, d := range pin.Blobs {
+			if ref, found := st.Find(d); found && !counted[d] {
+				counted[d], total = true, total+ref.Size
+			}
+		}
+	}
+	return total
 }
 
 // publicName leaves out a job name that a user has chosen.
