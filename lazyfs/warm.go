@@ -415,7 +415,8 @@ func (s *Server) useWarm(f *os.File, err error) {
 		}
 		_ = f.Close()
 	}
-	if err != nil && !errors.Is(err, errNotKept) {
+	wasEvicted := errors.Is(err, io.EOF) // the earlier file, while it was being copied
+	if err != nil && !errors.Is(err, errNotKept) && !wasEvicted {
 		s.log.Warn("cannot cache the startup data", "error", err)
 	}
 }
