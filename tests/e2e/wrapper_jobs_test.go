@@ -74,11 +74,16 @@ func TestArrayWithoutAgentsTellsOfItsCopiesOnce(t *testing.T) {
 			set -- $array; export SLURM_ARRAY_JOB_ID=$1; shift
 			for node; do job $node `+binary+` run --runtime builtin $IMAGE sh -c :; done 2>&1 | grep -c 'each node of the array' || :
 		done | xargs`, "0 1")
-	// Each node has its own cache of Apptainer's, and the home directory is read-only.
-	s.download(activate+scheduler+`export SLURM_ARRAY_JOB_ID=9 SLURM_ARRAY_TASK_MIN=6 XDG_STATE_HOME=/proc/state
-		for node in 6 7 8; do
-			SLURM_JOB_ID=1$node SLURM_ARRAY_TASK_ID=$node APPTAINER_CACHEDIR=$HOME/cache$node job $node apptainer exec $IMAGE sh -c :
+	s.download(scheduler+`export SLURM_ARRAY_JOB_ID=20
+		for node in 21 22 23; do
+			SLURM_JOB_ID=$node job $node `+binary+` pull $IMAGE $HOME/$node.sif
 		done 2>&1 | grep -c 'each node of the array'`, "^1\n")
+	// Each node has its own cache of Apptainer's. The home directory is read-only, so the nodes cannot agree on one of them.
+	s.download(activate+scheduler+`export SLURM_ARRAY_JOB_ID=9 XDG_STATE_HOME=/proc/state task=10
+		for node in 6 6 7; do
+			task=$((task+1))
+			SLURM_JOB_ID=$task APPTAINER_CACHEDIR=$HOME/cache$node job $node apptainer exec $IMAGE sh -c :
+		done 2>&1 | grep -c 'each node of the array'`, "^2\n")
 }
 
 func TestShortJobsShareOneDownload(t *testing.T) {

@@ -48,7 +48,13 @@ func (p Opener) lease(ctx context.Context, q control.StageRequest, o image.Optio
 	if q.Job != "" {
 		q.IdleNodes = launch.Environment(os.Environ()).IdleNodes()
 	}
-	fallback := func(img origin.Image) (fetch.Origin, error) { return p.repository(img.Ref) }
+	fallback := func(img origin.Image) (fetch.Origin, error) {
+		watched := p
+		if q.Job != "" {
+			watched.onDownload = watchDownloads(img)
+		}
+		return watched.repository(img.Ref)
+	}
 	img, lease, err := agent.OpenLeased(ctx, agent.LeaseOptions{Socket: p.Config.Agent.Socket, Direct: fallback}, q, o)
 	if err != nil {
 		return nil, nil, err
@@ -123,7 +129,7 @@ func (p Opener) openWhole(ctx context.Context, name string, ref origin.Reference
 	recordsItself := leave == nil && p.Pulls && s.launch.Job != ""
 	record := newSoloRecord(s.launch, ref.String())
 	if recordsItself {
-		record.observe(&o)
+		record.observe(&o, p.fromCaches)
 	}
 	img, err := p.fromOwnSources(ctx, name, ref, o, false)
 	err = p.causeOf(err, agentErr)

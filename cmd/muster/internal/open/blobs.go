@@ -1,6 +1,7 @@
 package open
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"io"
@@ -44,6 +45,9 @@ type localFirst struct {
 	home     userindex.Dir                 // keeps manifests for the user's other nodes; may be empty
 	rejected *sync.Map                     // the set of digests for which the caches are bypassed
 	resolved *atomic.Pointer[origin.Image] // set by Resolve if there is a home
+
+	fromCaches *atomic.Int64     // see Opener
+	onDownload func(bytes int64) // likewise; may be nil
 }
 
 // PreferCached wraps repo so that blobs and manifests are read from the user's caches where possible. The wrapper cannot push.
@@ -54,6 +58,7 @@ func (p Opener) PreferCached(repo origin.Repository) origin.Repository {
 	}
 	l := localFirst{Repository: repo, caches: sync.OnceValue(p.caches), store: p.NodeCache, follower: p.Follower, rejected: new(sync.Map)}
 	l.resolved = new(atomic.Pointer[origin.Image])
+	l.fromCaches, l.onDownload = cmp.Or(p.fromCaches, new(atomic.Int64)), p.onDownload
 	if p.Apptainer == "" && !p.Discard { // the wrapper has its records in Apptainer's cache
 		l.home = userindex.Home()
 	}
@@ -132,12 +137,16 @@ func (l localFirst) Blob(ctx context.Context, d ztoc.Digest, r ztoc.Range) (io.R
 	if l.follower != nil {
 		l.follower.Await(ctx, d, r)
 	}
-	body := &mixedBody{local: l.open(ctx, d), left: r}
+	body := &mixedBody{local: l.open(ctx, d), left: r, fromCaches: l.fromCaches}
 	body.fetch = func(part ztoc.Range) (io.ReadCloser, error) {
 		if l.follower != nil {
 			l.follower.Count(part.Len())
 		}
-		return l.Repository.Blob(ctx, d, part)
+		remote, err := l.Repository.Blob(ctx, d, part)
+		if err == nil && l.onDownload != nil {
+			l.onDownload(part.Len())
+		}
+		return remote, err
 	}
 	var present []ztoc.Range
 	for _, b := range body.local {
@@ -167,7 +176,8 @@ type mixedBody struct {
 	fetch func(ztoc.Range) (io.ReadCloser, error)
 	left  ztoc.Range
 	// broken is set when a read from a cache fails, for example because the cache was cleaned. The rest then comes from the registry.
-	broken bool
+	broken     bool
+	fromCaches *atomic.Int64
 
 	mu     sync.Mutex
 	closed bool
@@ -207,6 +217,7 @@ func (b *mixedBody) readPart(p []byte) (int, error) {
 	}
 	n, err := source.ReadAt(p[:min(int64(len(p)), part.Len())], part.Start)
 	b.broken = err != nil
+	b.fromCaches.Add(int64(n))
 	return n, nil
 }
 

@@ -5,6 +5,7 @@ import (
 	"io"
 	"math/rand/v2"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"testing/iotest"
 	"testing/synctest"
@@ -28,7 +29,7 @@ func TestMixedBodyFetchesOnlyGaps(t *testing.T) {
 		}
 		r, isBroken := someRange(1000), seed%2 == 1
 		var fetched int64
-		body := &mixedBody{left: r, fetch: func(part ztoc.Range) (io.ReadCloser, error) {
+		body := &mixedBody{left: r, fromCaches: new(atomic.Int64), fetch: func(part ztoc.Range) (io.ReadCloser, error) {
 			fetched += part.Len()
 			return io.NopCloser(iotest.DataErrReader(bytes.NewReader(content[part.Start:part.End]))), nil
 		}}
@@ -46,6 +47,9 @@ func TestMixedBodyFetchesOnlyGaps(t *testing.T) {
 		}
 		if err := iotest.TestReader(body, content[r.Start:r.End]); err != nil {
 			t.Errorf("seed %d: %v", seed, err)
+		}
+		if cached := body.fromCaches.Load(); cached+fetched != r.Len() {
+			t.Errorf("seed %d: %d bytes from caches and %d fetched, of %d", seed, cached, fetched, r.Len())
 		}
 		_, gaps := interval.Split([]ztoc.Range{r}, interval.Union(cached))
 		for _, gap := range gaps {

@@ -8,6 +8,8 @@ import (
 	"log/slog"
 	"os"
 	"strings"
+	"sync"
+	"sync/atomic"
 
 	"golang.org/x/sys/unix"
 
@@ -18,6 +20,7 @@ import (
 	"github.com/muster-hpc/muster/cmd/muster/internal/cli/render"
 	"github.com/muster-hpc/muster/cmd/muster/internal/config"
 	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
+	"github.com/muster-hpc/muster/cmd/muster/internal/lifecycle"
 	"github.com/muster-hpc/muster/cmd/muster/internal/open/jobswarm"
 	"github.com/muster-hpc/muster/internal/errtext"
 )
@@ -36,7 +39,7 @@ func (s *start) fallback(img *image.Image) string {
 		return fmt.Sprintf("%s has waited %.0f s for agents that cannot reach its registry; unless that is down, run 'muster doctor' on this node", s.name, s.agentWait.Seconds())
 	case s.agentErr != nil && s.IsInApptainersCache(img.Resolved): // no index would have saved a download
 		return ""
-	case img.Fallback == "":
+	case img.Fallback == "" && s.reason == oneNode:
 		return s.repeatedInArray(img)
 	}
 	return img.Fallback
@@ -45,12 +48,15 @@ func (s *start) fallback(img *image.Image) string {
 // repeatedInArray returns a sentence for the second node without an agent that downloads an image for a job array, and otherwise "".
 func (s *start) repeatedInArray(img *image.Image) string {
 	array := jobswarm.ArrayJob(os.Getenv)
-	if array == "" || s.reason != oneNode || s.ref.IsLocal() || s.nodesShareLayers() || !s.needsSource(img) {
+	if array == "" || s.ref.IsLocal() || s.nodesShareLayers() || !s.needsSource(img) {
 		return ""
 	}
 	subject := fmt.Sprintln("array", array, img.Resolved.Digest)
 	isFirstOnNode := countStart(s.options.Store, subject) == 0
-	isToTell := jobswarm.ClaimRepeatInArray(subject, isFirstOnNode)
+	if !isFirstOnNode {
+		return ""
+	}
+	isToTell := jobswarm.ClaimRepeatInArray(subject)
 	if !isToTell {
 		return ""
 	}
@@ -60,7 +66,7 @@ func (s *start) repeatedInArray(img *image.Image) string {
 // nodesShareLayers reports whether the layers go to a cache of Apptainer's that other nodes can read.
 func (s *start) nodesShareLayers() bool {
 	dir := config.NearestExisting(string(s.Apptainer))
-	return s.sharedCache && sharedfs.Contains(dir) && unix.Access(dir, unix.W_OK) == nil
+	return s.Apptainer != "" && sharedfs.Contains(dir) && unix.Access(dir, unix.W_OK) == nil
 }
 
 // onlyAgentLacksRoute reports whether the agent has failed to reach the registry, and this node has no outage to warn of.
@@ -102,14 +108,18 @@ func (s *start) needsSource(img *image.Image) bool {
 	return !wasOnNode && !img.Offline && !s.IsInApptainersCache(img.Resolved)
 }
 
-// repeatedPull returns a sentence if another task of a step without agents has downloaded the same image for a file, and otherwise "".
+// repeatedPull returns a sentence if another task of a step or an array without agents has downloaded the same image for a file, and otherwise "".
 func (s *start) repeatedPull(img *image.Image) string {
-	couldShare := s.Config.Run.Share && len(s.launch.Nodes) > 0 && !s.ref.IsLocal()
+	hasOtherTasks := len(s.launch.Nodes) > 0 || jobswarm.InArray()
+	couldShare := s.Config.Run.Share && hasOtherTasks && !s.ref.IsLocal()
 	if !couldShare || !s.Pulls || s.hasAgent() || !s.needsSource(img) {
 		return ""
 	}
 	if s.agentIsStopped() { // the others have probably used theirs
 		return agentFailed(s.name, errAgentStopped)
+	}
+	if len(s.launch.Nodes) == 0 {
+		return s.repeatedInArray(img)
 	}
 	isFirst := jobswarm.ClaimFirst(s.launch, fmt.Sprintln("pull", s.launch.Step, img.Resolved.Digest))
 	if isFirst {
@@ -127,6 +137,24 @@ func agentFailed(name string, err error) string {
 	node, _ := os.Hostname() // a step's output does not show it
 	return fmt.Sprintf("%s is not shared with other nodes, because the node's agent did not provide it (%s); run 'muster doctor' on node %s",
 		name, errtext.Cause(err.Error()), node)
+}
+
+// watchDownloads returns a value for Opener.onDownload. It adds a sentence to the job's report once a lease has taken a tenth of its
+// image from the registry, and not from the agent.
+func watchDownloads(img origin.Image) func(bytes int64) {
+	var total atomic.Int64
+	record := sync.OnceFunc(func() {
+		name := img.Ref.String()
+		isFirst := jobswarm.ClaimNotice(launch.Current(), "agent lost for "+name)
+		if isFirst {
+			RecordFallback(name, agentFailed(name, errors.New("it failed or restarted after the start")))
+		}
+	})
+	return func(bytes int64) {
+		if total.Add(bytes) > max(img.Size()/10, image.WholeBelow) {
+			lifecycle.WaitBriefly(record)
+		}
+	}
 }
 
 // tell prints a sentence about a fallback, unless another task of the job has printed one for this image.

@@ -12,6 +12,7 @@ import (
 	"os"
 	"runtime"
 	"strings"
+	"sync/atomic"
 
 	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/origin"
@@ -59,6 +60,10 @@ type Opener struct {
 
 	isLaunch bool        // a program is to run from the image
 	solo     *soloRecord // of the start in progress; nil outside a job
+
+	// These observe the repositories that PreferCached returns, and may be nil.
+	fromCaches *atomic.Int64     // bytes that the user's other caches have served
+	onDownload func(bytes int64) // the registry has begun to send so many
 }
 
 // Open opens an image as people name it. With a launch, it first tries to have it staged; if that fails, or l is nil, this
@@ -82,13 +87,13 @@ func (p Opener) Open(ctx context.Context, l *launch.Launch, name string, o image
 	if p.Config.Policy.Command != "" && !o.ForIndex { // an image may be indexed before it is signed
 		o.OnResolved = p.approver(ctx, l)
 	}
-	p.isLaunch = l != nil
+	p.isLaunch, p.fromCaches = l != nil, new(atomic.Int64)
 	if l != nil && len(l.Nodes) > 0 {
 		o.Log = slog.New(oneOutageWarning{o.Log.Handler(), l.Job, fmt.Sprintln("outage", l.Step, ref)})
 	}
 	if l != nil && l.Job != "" {
 		p.solo = newSoloRecord(*l, ref.String())
-		p.solo.observe(&o)
+		p.solo.observe(&o, p.fromCaches)
 	}
 	img, leave, err := p.open(ctx, l, name, ref, o)
 	if err == nil && l != nil && ref.Digest == "" && !ref.IsLocal() {

@@ -7,6 +7,7 @@ import (
 	"os"
 	"slices"
 	"strings"
+	"sync/atomic"
 	"time"
 
 	"github.com/muster-hpc/muster/agent/control"
@@ -99,9 +100,10 @@ func newSoloRecord(l launch.Launch, name string) *soloRecord {
 	return s
 }
 
-// observe makes an image that is opened with o report its waits.
-func (s *soloRecord) observe(o *image.Options) {
+// observe makes an image that is opened with o report its waits. For fromCaches, see jobswarm.Recorder.
+func (s *soloRecord) observe(o *image.Options, fromCaches *atomic.Int64) {
 	notifyCaller := o.OnFetch
+	s.FromCaches = fromCaches
 	o.OnReadWait = s.ReadWait
 	o.OnFetch = func(e fetch.Event) {
 		switch e.Kind {

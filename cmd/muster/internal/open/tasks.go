@@ -37,7 +37,8 @@ func (s *start) fromTasks(ctx context.Context, way route) (*image.Image, func(),
 	}
 	j := jobswarm.Options{
 		Launch: l, Group: groupOf(l, s.ref, o.Platform, s.version), Networks: s.Config.Network.Data, Member: member, Cached: s.last.Layers,
-		Brief: s.stepWaited && s.ref.IsLocal(), // giving up too early does little harm there
+		FromCaches: s.fromCaches,
+		Brief:      s.stepWaited && s.ref.IsLocal(), // giving up too early does little harm there
 	}
 	join := func(ctx context.Context, o image.Options) (*image.Image, func(), error) {
 		img, leave, err := jobswarm.Join(ctx, j, q, o)

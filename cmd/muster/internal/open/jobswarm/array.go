@@ -32,20 +32,14 @@ func claimInArray(subject string) error {
 
 func arraySubject(subject string) string { return "array " + subject }
 
-// ClaimRepeatInArray reports whether this task is to say that each node of its array does the same work. That falls to the second node's
-// first task or, if the home directory is read-only, to the array's first task.
-func ClaimRepeatInArray(subject string, isFirstOnNode bool) bool {
-	err := claimInArray("writable")
-	if err != nil && !errors.Is(err, fs.ErrExist) {
-		isFirstTask := os.Getenv("SLURM_ARRAY_TASK_ID") == os.Getenv("SLURM_ARRAY_TASK_MIN")
-		return isFirstTask && os.Getenv("SLURM_ARRAY_TASK_COUNT") != "1"
-	}
-	if !isFirstOnNode {
+// ClaimRepeatInArray reports whether a node is to say that each node of its array does the same work. Each node calls it once. That
+// falls to the second node or, if the home directory is read-only, to each.
+func ClaimRepeatInArray(subject string) bool {
+	switch err := claimInArray(subject); {
+	case err == nil:
 		return false
+	case errors.Is(err, fs.ErrExist):
+		return claimInArray(subject+"repeated") == nil
 	}
-	isFirstNode := claimInArray(subject) == nil
-	if isFirstNode {
-		return false
-	}
-	return claimInArray(subject+"repeated") == nil
+	return os.Getenv("SLURM_ARRAY_TASK_COUNT") != "1"
 }

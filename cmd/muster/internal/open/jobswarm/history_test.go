@@ -6,6 +6,7 @@ import (
 	"os"
 	"path/filepath"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -31,6 +32,21 @@ func runJob(job string, nodes, silent int) {
 func recordsOf(t *testing.T, job string) (e control.RecordsEvent, err error) {
 	err = History{}.Records(t.Context(), control.RecordsRequest{Job: job}, func(got control.RecordsEvent) { e = got })
 	return e, err
+}
+
+func TestBytesFromTheUsersCachesAreNotTheRegistrys(t *testing.T) {
+	t.Setenv("XDG_STATE_HOME", t.TempDir())
+	l := launch.Launch{Job: "job", Nodes: []string{"n0"}, Self: "n0"}
+	r := Recorder{Launch: l, FromCaches: new(atomic.Int64), Records: func(time.Duration) []control.Record {
+		return []control.Record{{ID: "job/stage", Job: "job", Hosts: l.Nodes, State: control.HostState{Bytes: control.Sources{Origin: 10}}}}
+	}}
+	r.FromCaches.Store(4)
+	r.Save()
+	e, err := recordsOf(t, "job")
+	must(t, err)
+	if got := e.Stages[0].State.Bytes; got.Origin != 6 || got.Store != 4 {
+		t.Errorf("%+v", got)
+	}
 }
 
 func TestHistoryReportsNodesWithoutRecord(t *testing.T) {

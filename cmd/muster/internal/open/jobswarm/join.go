@@ -57,6 +57,7 @@ type Options struct {
 	Brief bool
 	// Background, if not nil, is true while the container does not wait for Join, because it starts from the cache.
 	Background *atomic.Bool
+	FromCaches *atomic.Int64 // see Recorder
 }
 
 // Join opens an image together with the launch's other nodes, which make the same call. Close the image before calling leave.
@@ -118,7 +119,7 @@ func Join(ctx context.Context, j Options, q control.StageRequest, o image.Option
 		return cmp.Or(absenceNotice(len(l.Nodes), len(j.Launch.Nodes)), r.checkFirewall(ctx, members))
 	})
 	go fallback()
-	recorder := &Recorder{Launch: l, Records: func(time.Duration) []control.Record { return j.recordsOf(m, fallback()) }}
+	recorder := &Recorder{Launch: l, FromCaches: j.FromCaches, Records: func(time.Duration) []control.Record { return j.recordsOf(m, fallback()) }}
 	o.OnReadWait = recorder.ReadWait
 	img, err := m.Open(opening, q, o)
 	if e, ok := errors.AsType[*control.Error](err); ok && e.Code == control.CodeUnreachable {

@@ -29,18 +29,13 @@ func TestArrayIsToldOfAFallbackOnce(t *testing.T) {
 	}
 }
 
-func TestFirstTaskTellsOfRepeatsWithoutAHome(t *testing.T) {
+func TestArrayOfOneTaskRepeatsNothing(t *testing.T) {
 	t.Setenv("XDG_STATE_HOME", "/proc/state")
 	t.Setenv("SLURM_ARRAY_JOB_ID", "7")
-	t.Setenv("SLURM_ARRAY_TASK_MIN", "1")
-	for _, row := range []struct {
-		task, count string
-		tells       bool
-	}{{"1", "3", true}, {"2", "3", false}, {"1", "1", false}} {
-		t.Setenv("SLURM_ARRAY_TASK_ID", row.task)
-		t.Setenv("SLURM_ARRAY_TASK_COUNT", row.count)
-		if ClaimRepeatInArray("image", row.task != "1") != row.tells {
-			t.Errorf("%+v", row)
+	for count, tells := range map[string]bool{"1": false, "3": true} {
+		t.Setenv("SLURM_ARRAY_TASK_COUNT", count)
+		if ClaimRepeatInArray("image") != tells {
+			t.Errorf("%s tasks with a read-only home: want %v", count, tells)
 		}
 	}
 }

@@ -2,6 +2,7 @@ package jobswarm
 
 import (
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/muster-hpc/muster/agent/control"
@@ -14,6 +15,8 @@ type Recorder struct {
 	Launch launch.Launch
 	// Records returns the current records. Its argument is the sum of the durations passed to ReadWait.
 	Records func(readWait time.Duration) []control.Record
+	// FromCaches, if not nil, is how many of the records' bytes from the origin were really read from the user's other caches.
+	FromCaches *atomic.Int64
 
 	mu            sync.Mutex // mu guards the fields below, and is held while the records are saved.
 	waited, saved time.Duration
@@ -27,6 +30,13 @@ func (r *Recorder) Save() {
 	r.saved = r.waited
 	records := r.Records(r.waited)
 	for i, c := range records {
+		if bytes := &records[i].State.Bytes; r.FromCaches != nil {
+			cached := min(r.FromCaches.Load(), bytes.Origin)
+			bytes.Origin, bytes.Store = bytes.Origin-cached, bytes.Store+cached
+			if cached > 0 && bytes.Origin == 0 {
+				bytes.OriginRequests = 0
+			}
+		}
 		if r.waited > 0 {
 			records[i].Waits.Until = r.lastRead.Sub(c.Began) + r.Launch.Waited.Total() // see beginEarlier
 		}

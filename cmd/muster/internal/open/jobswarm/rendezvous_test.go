@@ -75,7 +75,9 @@ func TestOnlyDroppedConnectionsMeanAFirewall(t *testing.T) {
 			raw, err := l.(*net.TCPListener).SyscallConn()
 			must(t, err)
 			dropAll := unix.SockFprog{Len: 1, Filter: &unix.SockFilter{Code: unix.BPF_RET}}
-			must(t, raw.Control(func(fd uintptr) { err = unix.SetsockoptSockFprog(int(fd), unix.SOL_SOCKET, unix.SO_ATTACH_FILTER, &dropAll) }))
+			must(t, raw.Control(func(fd uintptr) {
+				err = unix.SetsockoptSockFprog(int(fd), unix.SOL_SOCKET, unix.SO_ATTACH_FILTER, &dropAll)
+			}))
 			must(t, err)
 		}
 		r := rendezvous{nodes: []string{"absent", "b", "c"}, self: 2}
