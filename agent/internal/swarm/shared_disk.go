@@ -4,6 +4,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/internal/swarm/resolve"
 	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/internal/await"
@@ -29,6 +30,20 @@ func (d *diskShare) check() {
 		await.Poke(d.wake)
 		d.start.Do(func() { d.swarm.Go(d.run) })
 	}
+}
+
+// CheckDiskOnceRestored shrinks the cache for the jobs that have ended while no agent was running. It waits in the background until
+// the restored jobs have reserved their space again.
+func (sw *Swarm) CheckDiskOnceRestored() {
+	restored := sw.Jobs()
+	sw.Go(func() {
+		for _, j := range restored {
+			_, _ = j.Until(sw.ctx, control.HostState.Done) // it may have ended
+		}
+		if sw.ctx.Err() == nil {
+			sw.disk.check()
+		}
+	})
 }
 
 func (d *diskShare) run() {

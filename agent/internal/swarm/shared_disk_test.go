@@ -23,6 +23,24 @@ type oversizedCache struct{}
 func (oversizedCache) Excess() int64      { return 1 }
 func (oversizedCache) LeaveRoomForUsers() {}
 
+type shrunkCache struct {
+	oversizedCache
+	shrunk chan struct{}
+}
+
+func (c shrunkCache) LeaveRoomForUsers() { close(c.shrunk) }
+
+func TestStartingAgentShrinksItsCache(t *testing.T) {
+	n, cache := newSite(t).nodes[0], shrunkCache{shrunk: make(chan struct{})}
+	n.disk.cache = cache
+	n.CheckDiskOnceRestored()
+	select {
+	case <-cache.shrunk:
+	case <-time.After(time.Minute):
+		t.Error("the cache stays too large until a job ends")
+	}
+}
+
 func TestStageLeavesASharedDiskWhenItsJobEnds(t *testing.T) {
 	t.Parallel()
 	var hasEnded atomic.Bool
