@@ -85,9 +85,11 @@ const unreachablePeer = "cannot reach the one on"
 
 // blameIsolation corrects the delays of nodes that have waited for each other in vain, and have then turned to the image's source.
 func (e explainer) blameIsolation(delays []Delay) {
-	if !slices.ContainsFunc(e.witnesses(), func(v *visit) bool { return strings.Contains(v.State.Fallback, unreachablePeer) }) {
+	isolated := slices.DeleteFunc(e.witnesses(), func(v *visit) bool { return !strings.Contains(v.State.Fallback, unreachablePeer) })
+	if len(isolated) == 0 {
 		return
 	}
+	delayedTheJob := slices.Contains(isolated, e.longest) || 4*len(isolated) >= len(e.run)
 	peer := "agent"
 	if e.by.agentless {
 		peer = "task"
@@ -100,7 +102,7 @@ func (e explainer) blameIsolation(delays []Delay) {
 		waitedInVain := asksPeers && d.Kind == CauseUnknown
 		remedy := "see the note on the " + peer + " that cannot reach another"
 		switch {
-		case d.Kind == causeNoIndex:
+		case d.Kind == causeNoIndex && delayedTheJob:
 			d.Cause, remedy = isolation+", and "+d.Cause, remedy+"; for the index, "+d.Remedy
 		case tookOwnCopy:
 			d.Cause = isolation + ", and " + d.Cause

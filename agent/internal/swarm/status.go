@@ -58,7 +58,7 @@ func (j *Job) reached(r control.Ready) {
 // whyNotShared returns a sentence for the user if this node downloads what other nodes may have, and otherwise "".
 func (j *Job) whyNotShared() string {
 	size, busy := j.Session.Plan.Size, j.Session.BusyPeer()
-	peersSufficed := j.Progress.FromPeers.Load() > 0 && j.Progress.FromRegistry.Load() == 0
+	peersSufficed := j.Progress.FromPeers.Load() > 0 && !j.Session.ExceedsShare()
 	switch {
 	case busy != "":
 		return fmt.Sprintf("node %s has downloaded data of the image again, because node %s was too busy with its jobs to send it; "+

@@ -97,6 +97,18 @@ func (s *Session) CheckIsolation(ctx context.Context) {
 	s.node.CheckIsolation(ctx, &s.client.Contacts, earlier)
 }
 
+// ExceedsShare reports whether this node has taken noticeably more from the registry than the plan has dealt to it.
+func (s *Session) ExceedsShare() bool {
+	p := s.Plan
+	share := p.OriginBytes + p.Size/50
+	for tree := range p.Trees() {
+		if p.Root(tree) == p.Me {
+			share += p.Bytes(tree)
+		}
+	}
+	return s.Progress.FromRegistry.Load() > share
+}
+
 // Isolation returns a sentence for the user if the job cannot reach its peers, and otherwise "".
 func (s *Session) Isolation() string {
 	return s.node.Isolation(&s.client.Contacts, len(s.Plan.Nodes) == 1)

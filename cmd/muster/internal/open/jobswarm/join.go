@@ -115,11 +115,15 @@ func Join(ctx context.Context, j Options, q control.StageRequest, o image.Option
 	opening, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 	go func() { cancel(awaitDeparture(opening, peers)) }()
-	fallback := sync.OnceValue(func() string {
-		return cmp.Or(absenceNotice(len(l.Nodes), len(j.Launch.Nodes)), r.checkFirewall(ctx, members))
-	})
-	go fallback()
-	recorder := &Recorder{Launch: l, FromCaches: j.FromCaches, Records: func(time.Duration) []control.Record { return j.recordsOf(m, fallback()) }}
+	var fallback atomic.Pointer[string]
+	fallback.Store(new(absenceNotice(len(l.Nodes), len(j.Launch.Nodes))))
+	go func() { // the start does not wait for this, so the sentence may be only in a later record
+		if sentence := r.checkFirewall(context.WithoutCancel(ctx), members); sentence != "" {
+			fallback.Store(&sentence)
+		}
+	}()
+	recorder := &Recorder{Launch: l, FromCaches: j.FromCaches}
+	recorder.Records = func(time.Duration) []control.Record { return j.recordsOf(m, *fallback.Load()) }
 	o.OnReadWait = recorder.ReadWait
 	img, err := m.Open(opening, q, o)
 	if e, ok := errors.AsType[*control.Error](err); ok && e.Code == control.CodeUnreachable {
@@ -128,7 +132,7 @@ func Join(ctx context.Context, j Options, q control.StageRequest, o image.Option
 	if err != nil {
 		return nil, nil, err
 	}
-	img.Fallback = cmp.Or(img.Fallback, fallback())
+	img.Fallback = cmp.Or(img.Fallback, *fallback.Load())
 	var saving sync.WaitGroup
 	saving.Go(recorder.Save) // save now, because the scheduler may kill this process before the image is closed
 	return img, func() {

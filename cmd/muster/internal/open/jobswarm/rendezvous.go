@@ -111,22 +111,20 @@ func (r *rendezvous) register(ctx context.Context, self registration) (roster, e
 // checkFirewall returns a sentence if this node cannot connect to the next one in the roster, and otherwise "". A node that accepts no
 // connections still meets the others, because it connects to a coordinator itself.
 func (r *rendezvous) checkFirewall(ctx context.Context, members roster) string {
-	for step := 1; step < len(r.nodes); step++ {
-		next := (r.self + step) % len(r.nodes)
-		addr, present := members.Addrs[next]
-		if !present {
-			continue
-		}
-		conn, err := dial(ctx, addr)
+	next := (r.self + 1) % len(r.nodes)
+	for !members.Addrs[next].IsValid() && next != r.self {
+		next = (next + 1) % len(r.nodes)
+	}
+	for range 2 { // one timeout may be due to load
+		conn, err := dial(ctx, members.Addrs[next])
 		if err == nil {
 			_ = conn.Close()
 		}
-		if ctx.Err() == nil && firewall.IsBlocked(err) {
-			return firewall.BetweenTasks(r.nodes[r.self], r.nodes[next])
+		if ctx.Err() != nil || !firewall.IsBlocked(err) {
+			return ""
 		}
-		break
 	}
-	return ""
+	return firewall.BetweenTasks(r.nodes[r.self], r.nodes[next])
 }
 
 // ask returns a coordinator's roster, or an empty one.
