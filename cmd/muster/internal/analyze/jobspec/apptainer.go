@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"path"
+	"regexp"
 	"slices"
 	"strconv"
 	"strings"
@@ -61,6 +62,8 @@ func (r *scriptReader) apptainerStart(at place, c cmdline.Command) {
 	case !strings.Contains(arg, "://"): // a file that every node has pulled, or an archive
 	case at.running() == 1 && at.submission == nil, r.job.hasOneNode():
 		s.route, r.cached[s.ref] = Converted, true
+	case r.hasLocalCache():
+		r.job.note("Apptainer's cache is assumed to be on each node's own disk, so every node pulls the image.")
 	case r.cached[s.ref]:
 		s.route = Converted
 		r.job.note("Apptainer's cache is assumed to be on the shared file system, so the nodes read the image that was pulled earlier.")
@@ -68,6 +71,13 @@ func (r *scriptReader) apptainerStart(at place, c cmdline.Command) {
 		r.job.note("Apptainer's cache is assumed to be empty, so every node pulls the image.")
 	}
 	r.use(at, s)
+}
+
+var temporaryPath = regexp.MustCompile(`^(/tmp|/var/tmp|/dev/shm|\$(SLURM_)?TMPDIR)(/|$)`)
+
+// hasLocalCache reports whether the script has moved Apptainer's cache to a temporary directory.
+func (r *scriptReader) hasLocalCache() bool {
+	return temporaryPath.MatchString(cmp.Or(slices.Concat(r.shell.vars["APPTAINER_CACHEDIR"], r.shell.vars["SINGULARITY_CACHEDIR"])...))
 }
 
 // isOn reports whether a flag, or a variable of the script, turns on a switch of Apptainer's.

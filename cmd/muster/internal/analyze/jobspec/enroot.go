@@ -72,8 +72,19 @@ func (r *scriptReader) pyxis(at place, o options) {
 	if file := o["container-save"]; file != "" {
 		r.write(at, file, source{ref: s.ref, route: cmp.Or(s.route, Converted)})
 	}
-	if exists || at.submission != nil {
+	const uncounted = "Pyxis unpacks an image for each step; further steps that are conditional, smaller or side by side are not counted."
+	if exists {
 		return
+	}
+	if at.submission != nil {
+		if image.unpackedOn > 0 {
+			r.job.note(uncounted)
+		}
+		image.isUnpackedInParts = true
+		return
+	}
+	if image.isUnpackedInParts {
+		r.job.note(uncounted)
 	}
 	nodes := min(at.nodes, cmp.Or(r.job.Nodes, maxNodes))
 	if at.inLoop && name == "" {
@@ -83,7 +94,7 @@ func (r *scriptReader) pyxis(at place, o options) {
 	case image.unpackedOn == nodes && !at.conditional:
 		image.Repeats++
 	case image.unpackedOn > 0:
-		r.job.note("Pyxis unpacks an image for each step; further steps that are conditional or smaller are not counted.")
+		r.job.note(uncounted)
 	}
 	if nodes > image.unpackedOn {
 		image.unpackedOn, image.Repeats = nodes, 0

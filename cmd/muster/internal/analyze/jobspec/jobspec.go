@@ -67,6 +67,8 @@ type Image struct {
 	isStarted   bool // A command starts it.
 	concurrent  int  // the nodes of the jobs and steps that run side by side
 	unpackedOn  int  // the nodes of the largest step for pyxis
+
+	isUnpackedInParts bool // Pyxis unpacks it for steps that run side by side.
 	holdsScript bool // Pyxis runs the batch script in the image.
 }
 

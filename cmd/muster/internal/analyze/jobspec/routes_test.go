@@ -80,6 +80,9 @@ var routeExamples = []struct{ script, want, note string }{
 	{"mpirun --host n1:4,n2,n1 apptainer run a.sif -H x", "a.sif 2 file", ""},
 	{"mpiexec -hosts $H apptainer run a.sif", "a.sif 0 file", "hosts of mpiexec"},
 	{"srun --multi-prog p.conf", "", "--multi-prog"},
+	{"srun --container-image=a x\nfor n in 1 2; do srun -w n$n -N1 --container-image=a x & done", "a 0", "side by side"},
+	{"srun -w n1 -N1 --container-image=a x &\nwait\nsrun --container-image=a x", "a 0", "side by side"},
+	{"export APPTAINER_CACHEDIR=/tmp/$USER\napptainer run docker://a\nsrun apptainer run docker://a", "a 0", "own disk"},
 	{"srun --environment=torch x", "", "--environment=torch"},
 }
 
