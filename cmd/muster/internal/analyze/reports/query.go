@@ -220,7 +220,7 @@ func (q Query) Jobs(ctx context.Context, jobs ...string) (all []*report.Report, 
 
 // siblingsWithoutAgents returns the other tasks of an array if one task was asked for, and no agent has divided their waits.
 func (q Query) siblingsWithoutAgents(ctx context.Context, asked []recordedJob) []recordedJob {
-	if len(asked) != 1 || asked[0].task == "" || !slices.ContainsFunc(asked[0].stages, func(s control.Record) bool { return s.Agentless }) {
+	if len(asked) != 1 || !isArrayTask(asked[0].task) || !slices.ContainsFunc(asked[0].stages, func(s control.Record) bool { return s.Agentless }) {
 		return nil
 	}
 	array, _, _ := strings.Cut(asked[0].task, "_")

@@ -111,7 +111,11 @@ func summarize(all []*report.Report, everyReport bool) (summaries []summary) {
 				}
 			}
 		case len(g) > 1:
-			s.Total = fmt.Sprintf("Job %s waited %s in %d stages.", cmp.Or(g[0].Member, jobOf(g[0])), g.waiting(), len(g))
+			name := g[0].Job
+			if slices.ContainsFunc(g, func(r *report.Report) bool { return r.Job != name }) {
+				name = jobOf(g[0])
+			}
+			s.Total = fmt.Sprintf("Job %s waited %s in %d stages.", name, g.waiting(), len(g))
 		}
 		if !everyReport {
 			s.Reports = members[0]
