@@ -97,9 +97,10 @@ are in Apptainer's cache, which 'apptainer cache clean' empties.`,
 
 // trimCache evicts data down to target bytes, or to the quota if target is 0, and prints what that has freed.
 func (a *app) trimCache(st *store.Store, target int64, grace time.Duration) error {
-	before := st.Used()
+	used := func() int64 { return st.Used() + cache.DiskUsage(wrapper.ConversionDirs()) }
+	before := used()
 	wrapper.DropLeftovers(st)
-	dropped := max(0, before-st.Used())
+	dropped := max(0, before-used())
 	// Pass a grace period of at least 1 ns, because GC treats 0 as a request for the default.
 	r, err := st.GC(store.GCOptions{Target: target, Grace: max(grace, 1), Manual: true})
 	if err != nil {

@@ -89,6 +89,14 @@ func quote(path string) string {
 	return "'" + strings.ReplaceAll(path, "'", `'\''`) + "'"
 }
 
+// DiskUsage returns the allocated bytes of some directories.
+func DiskUsage(dirs []string) (total int64) {
+	for _, dir := range dirs {
+		total += diskUsage(dir)
+	}
+	return total
+}
+
 // diskUsage returns the allocated bytes of the readable files below dir, on its file system.
 func diskUsage(dir string) (total int64) {
 	var top unix.Stat_t
