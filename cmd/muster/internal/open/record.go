@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"crypto/rand"
 	"errors"
+	"fmt"
 	"os"
 	"slices"
 	"strings"
@@ -59,15 +60,21 @@ func (p Opener) record(s *soloRecord, l launch.Launch, img *image.Image, direct 
 	}
 }
 
-// RecordWaited records the waits of a task that goes on without opening the image. Parallel launches are left out, because each of
-// their ranks would write to the home directory.
+// RecordWaited records the waits of a task that goes on without opening the image. Of a step's ranks on a node, only the first
+// does, because all would write to the home directory.
 func RecordWaited(name string, waited launch.Waited, outcome error) {
 	ref, err := parse(name)
-	if err != nil || waited.Total() < SlowStart || launch.IsParallel() {
+	if err != nil || waited.Total() < SlowStart {
 		return
 	}
 	l := launch.Current()
 	l.Waited = waited
+	if launch.IsParallel() {
+		isFirstOnNode := jobswarm.ClaimFirst(l, fmt.Sprintln("waited", l.Step, l.Self, ref))
+		if !isFirstOnNode {
+			return
+		}
+	}
 	switch record := newSoloRecord(l, ref.String()); {
 	case l.Job == "":
 	case origin.Unavailable(outcome):
