@@ -10,6 +10,7 @@ import (
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/cmd/muster/internal/container/apptainer"
+	"github.com/muster-hpc/muster/cmd/muster/internal/lifecycle"
 	"github.com/muster-hpc/muster/internal/outage"
 	"github.com/muster-hpc/muster/ztoc"
 )
@@ -92,6 +93,11 @@ func (s *start) wrappersCopy() ztoc.Digest {
 		return ztoc.DigestOf(nil) // the wrapper has a SIF, whose manifest is unknown
 	}
 	return ""
+}
+
+// NeedsOtherTasks reports whether a node without a route to the registry has neither an agent nor all layers of an open image.
+func (p Opener) NeedsOtherTasks(img *lifecycle.Image) bool {
+	return !p.UsesAgent() && !p.isCached(img.Resolved, img.Cache)
 }
 
 // isCached reports whether one of the user's caches has all layers of an image.

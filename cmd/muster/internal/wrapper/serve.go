@@ -162,7 +162,7 @@ func (s *server) openImage(ctx context.Context, p tree.Presentation, notes io.Wr
 	if !s.isWanted(img.Image) {
 		return nil, errors.Join(errors.New("the image is not the version that was asked for"), img.Close())
 	}
-	if sentence := s.outageWarning(img.Offline, s.opener.HasSeeds()); sentence != "" {
+	if sentence := s.outageWarning(img.Offline, s.opener.NeedsOtherTasks(img)); sentence != "" {
 		tellOnce(s.opener.Notify, sentence)
 	}
 	s.resolved = img.Resolved
@@ -177,14 +177,14 @@ func (s *server) openImage(ctx context.Context, p tree.Presentation, notes io.Wr
 }
 
 // outageWarning returns a sentence if the wrapper has turned to this node's peers because it could not reach the registry, and
-// otherwise "". Behind seeds, that is the usual way.
-func (v view) outageWarning(offline, hasSeeds bool) string {
+// otherwise "".
+func (v view) outageWarning(offline, needsOtherTasks bool) string {
 	askedPeers := v.StagedOnly && v.FileVersion == ""
 	switch {
 	case v.Silent || !askedPeers:
 	case offline:
 		return v.Source.URI + ": " + outage.Warning
-	case !hasSeeds:
+	case needsOtherTasks:
 		return "this node cannot reach the registry of " + v.Source.URI + ", so it depends on other nodes for the image; " +
 			"unless the registry is down, ask the administrator for a route, or for agents with cluster.seeds"
 	}

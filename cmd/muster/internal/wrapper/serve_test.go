@@ -15,19 +15,19 @@ import (
 func TestOutageWarning(t *testing.T) {
 	askedPeers := view{StagedOnly: true}
 	for _, c := range []struct {
-		view              view
-		offline, hasSeeds bool
-		says              string
+		view                view
+		offline, needsTasks bool
+		says                string
 	}{
-		{askedPeers, false, true, ""},
+		{askedPeers, false, false, ""},
 		{askedPeers, true, true, "the registry is unavailable"},
 		{askedPeers, true, false, "the registry is unavailable"},
-		{askedPeers, false, false, "cannot reach the registry"},
+		{askedPeers, false, true, "cannot reach the registry"},
 		{view{StagedOnly: true, Silent: true}, true, false, ""},
-		{view{StagedOnly: true, FileVersion: "1"}, false, false, ""},
+		{view{StagedOnly: true, FileVersion: "1"}, false, true, ""},
 		{view{}, true, false, ""},
 	} {
-		if got := c.view.outageWarning(c.offline, c.hasSeeds); !strings.Contains(got, c.says) || (got == "") != (c.says == "") {
+		if got := c.view.outageWarning(c.offline, c.needsTasks); !strings.Contains(got, c.says) || (got == "") != (c.says == "") {
 			t.Errorf("%+v: %q", c, got)
 		}
 	}
