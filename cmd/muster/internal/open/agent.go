@@ -50,7 +50,7 @@ func (p Opener) lease(ctx context.Context, q control.StageRequest, o image.Optio
 	}
 	fallback := func(img origin.Image) (fetch.Origin, error) {
 		watched := p
-		if q.Job != "" {
+		if q.Job != "" && q.OwnCopy != img.Digest { // an own copy is read without the agent anyway
 			watched.onDownload = watchDownloads(img)
 		}
 		return watched.repository(img.Ref)

@@ -8,7 +8,6 @@ import (
 	"log/slog"
 	"os"
 	"strings"
-	"sync"
 	"sync/atomic"
 
 	"golang.org/x/sys/unix"
@@ -143,15 +142,17 @@ func agentFailed(name string, err error) string {
 // image from the registry, and not from the agent.
 func watchDownloads(img origin.Image) func(bytes int64) {
 	var total atomic.Int64
-	record := sync.OnceFunc(func() {
+	record := func() {
 		name := img.Ref.String()
 		isFirst := jobswarm.ClaimNotice(launch.Current(), "agent lost for "+name)
 		if isFirst {
 			RecordFallback(name, agentFailed(name, errors.New("it failed or restarted after the start")))
 		}
-	})
+	}
+	limit := max(img.Size()/10, image.WholeBelow)
 	return func(bytes int64) {
-		if total.Add(bytes) > max(img.Size()/10, image.WholeBelow) {
+		after := total.Add(bytes)
+		if after > limit && after-bytes <= limit {
 			lifecycle.WaitBriefly(record)
 		}
 	}
