@@ -69,7 +69,7 @@ type Image struct {
 	unpackedOn  int  // the nodes of the largest step for pyxis
 
 	isUnpackedInParts bool // Pyxis unpacks it for steps that run side by side.
-	holdsScript bool // Pyxis runs the batch script in the image.
+	holdsScript       bool // Pyxis runs the batch script in the image.
 }
 
 // IsUnpacked reports whether each run of the job unpacks the image, even if the nodes have cached it.
