@@ -33,11 +33,11 @@ func (d *diskShare) check() {
 }
 
 // CheckDiskOnceRestored shrinks the cache for the jobs that have ended while no agent was running. It waits in the background until
-// the restored jobs have reserved their space again.
+// leases have come back, and all running jobs have reserved their space again.
 func (sw *Swarm) CheckDiskOnceRestored() {
-	restored := sw.Jobs()
 	sw.Go(func() {
-		for _, j := range restored {
+		_ = await.Sleep(sw.ctx, jobEndPoll)
+		for _, j := range sw.Jobs() {
 			_, _ = j.Until(sw.ctx, control.HostState.Done) // it may have ended
 		}
 		if sw.ctx.Err() == nil {

@@ -31,12 +31,13 @@ type shrunkCache struct {
 func (c shrunkCache) LeaveRoomForUsers() { close(c.shrunk) }
 
 func TestStartingAgentShrinksItsCache(t *testing.T) {
+	t.Parallel()
 	n, cache := newSite(t).nodes[0], shrunkCache{shrunk: make(chan struct{})}
 	n.disk.cache = cache
 	n.CheckDiskOnceRestored()
 	select {
 	case <-cache.shrunk:
-	case <-time.After(time.Minute):
+	case <-time.After(4 * jobEndPoll):
 		t.Error("the cache stays too large until a job ends")
 	}
 }
