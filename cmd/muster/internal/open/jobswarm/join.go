@@ -119,7 +119,7 @@ func Join(ctx context.Context, j Options, q control.StageRequest, o image.Option
 	fallback.Store(new(absenceNotice(len(l.Nodes), len(j.Launch.Nodes))))
 	go func() { // the start does not wait for this, so the sentence may be only in a later record
 		if sentence := r.checkFirewall(context.WithoutCancel(ctx), members); sentence != "" {
-			fallback.Store(&sentence)
+			fallback.Store(new(cmp.Or(*fallback.Load(), sentence)))
 		}
 	}()
 	recorder := &Recorder{Launch: l, FromCaches: j.FromCaches}
