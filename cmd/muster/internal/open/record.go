@@ -15,6 +15,7 @@ import (
 	"github.com/muster-hpc/muster/agent/fetch"
 	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
 	"github.com/muster-hpc/muster/cmd/muster/internal/lifecycle"
 	"github.com/muster-hpc/muster/cmd/muster/internal/open/jobswarm"
@@ -60,28 +61,44 @@ func (p Opener) record(s *soloRecord, l launch.Launch, img *image.Image, direct 
 	}
 }
 
-// RecordWaited records the waits of a task that goes on without opening the image. Of a step's ranks on a node, only the first
-// does, because all would write to the home directory.
-func RecordWaited(name string, waited launch.Waited, outcome error) {
+// RecordWaited records the waits of a task that goes on without opening the image.
+func (p Opener) RecordWaited(name string, waited launch.Waited, outcome error) {
 	ref, err := parse(name)
 	if err != nil || waited.Total() < SlowStart {
 		return
 	}
+	isParallel := launch.IsParallel()
+	if isParallel && waited.OtherTask < SlowStart { // a slow lookup is not worth a file from each node
+		return
+	}
 	l := launch.Current()
 	l.Waited = waited
-	if launch.IsParallel() {
-		isFirstOnNode := jobswarm.ClaimFirst(l, fmt.Sprintln("waited", l.Step, l.Self, ref))
-		if !isFirstOnNode {
+	record := newSoloRecord(l, ref.String())
+	if isParallel {
+		id := l.Job + "/" + store.Key(fmt.Sprintln("waited", l.Step, ref))[:16]
+		isFirst := p.claimOnNode(id)
+		if !isFirst || len(l.Nodes) == 0 {
 			return
 		}
+		record.Launch, record.record.ID, record.record.Hosts = l, id, l.Nodes // one stage for the whole step
 	}
-	switch record := newSoloRecord(l, ref.String()); {
+	switch {
 	case l.Job == "":
 	case origin.Unavailable(outcome):
 		record.failed(outcome)
 	default:
 		record.endStart(control.StartWait{}, "")
 	}
+}
+
+// claimOnNode reports whether this task is the first on its node to claim a subject.
+func (p Opener) claimOnNode(subject string) bool {
+	cache, err := p.Config.OpenStore()
+	if err != nil {
+		return false
+	}
+	defer cache.Close()
+	return countStart(cache, subject) == 0
 }
 
 // RecordFallback adds a sentence to the report of a job that goes on without opening the image.

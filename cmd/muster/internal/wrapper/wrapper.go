@@ -109,7 +109,7 @@ func (c *call) takeWaited() (w launch.Waited) {
 
 func (c *call) recordWaited(outcome error) {
 	if c.waited.Total() > 0 {
-		open.RecordWaited(c.ImageArg(), c.takeWaited(), outcome)
+		c.opener.RecordWaited(c.ImageArg(), c.takeWaited(), outcome)
 	}
 }
 

@@ -112,7 +112,7 @@ func summarize(all []*report.Report, everyReport bool) (summaries []summary) {
 			}
 		case len(g) > 1:
 			name := g[0].Job
-			if slices.ContainsFunc(g, func(r *report.Report) bool { return r.Job != name }) {
+			if slices.ContainsFunc(g, func(r *report.Report) bool { return r.Job != name }) { // components of a heterogeneous job
 				name = jobOf(g[0])
 			}
 			s.Total = fmt.Sprintf("Job %s waited %s in %d stages.", name, g.waiting(), len(g))
