@@ -28,7 +28,7 @@ type FullError struct {
 func (e *FullError) Unwrap() error { return ErrNoSpace }
 
 func (e *FullError) Error() string {
-	return fmt.Sprintf("%v %s: the image needs %.1f MB, and jobs, stages and pinned images use %.1f of %.1f MB",
+	return fmt.Sprintf("%v %s: the image needs %.1f MB, and running jobs, stages and pinned images use %.1f of %.1f MB",
 		ErrNoSpace, e.Dir, float64(e.Need)/1e6, float64(e.Taken)/1e6, float64(e.Quota)/1e6)
 }
 
