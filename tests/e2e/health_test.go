@@ -15,7 +15,10 @@ import (
 func TestHealth(t *testing.T) {
 	admin := newHost(t, 0)
 	admin.must("agent", "init", admin.dir+"/keys", "--hosts", "n3")
-	n := startMonitored(t, admin.dir+"/keys", 3)
+	n := newMonitored(t, admin.dir+"/keys", 3)
+	// All test binaries share a process group, where a SIGCONT for another test's process would resume the frozen agent.
+	n.agent.SysProcAttr = &syscall.SysProcAttr{Setpgid: true}
+	n.start(t)
 	check := func(state string, code int, cause string) {
 		t.Helper()
 		if r := n.muster("health"); r.code != code || !strings.Contains(r.stdout, cause) || strings.Count(r.stdout+r.stderr, "\n") != 1 {
