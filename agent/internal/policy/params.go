@@ -39,6 +39,7 @@ const (
 	rateWindow          = 3 * time.Second // of waiting, summed over requests, per measurement
 	assumedRegistryRate = 20 << 20        // until it is measured
 	minBackgroundRate   = 256 << 10       // enough while nobody is waiting
+	trickleRate         = 128 << 10       // of the registry; see Trickles
 )
 
 // The registry.

@@ -39,6 +39,12 @@ func (r Rate) Below(now time.Time, needed float64) bool {
 	return now.Sub(r.measured) < AvoidFor && r.perSecond < needed
 }
 
+// Trickles reports whether registry requests that have delivered so many bytes, and waited so long together, take seconds for each piece.
+// Leaving a parent then gains nothing: it probably waits for the same link, which a second download would slow down further.
+func Trickles(bytes int64, waited time.Duration) bool {
+	return bytes > 0 && waited >= rateWindow && float64(bytes) < trickleRate*waited.Seconds()
+}
+
 // A Need says how soon a range is needed, and how fast the registry would deliver it.
 type Need struct {
 	Bytes        int64

@@ -57,14 +57,17 @@ func (j *Job) reached(r control.Ready) {
 
 // whyNotShared returns a sentence for the user if this node downloads what other nodes may have, and otherwise "".
 func (j *Job) whyNotShared() string {
-	size, busy := j.Session.Plan.Size, j.Session.BusyPeer()
+	busy, slow, isolation := j.Session.BusyPeer(), j.Session.SlowParent(), j.Session.Isolation()
 	peersSufficed := j.Progress.FromPeers.Load() > 0 && !j.Session.ExceedsShare()
 	switch {
 	case busy != "":
 		return fmt.Sprintf("node %s has downloaded data of the image again, because node %s was too busy with its jobs to send it; "+
 			"stage the image beforehand, or ask the administrator about agent.busy-cpu and agent.serve-others", j.swarm.o.Name, busy)
-	case j.Progress.Cached.Load() < size && !peersSufficed:
-		return j.Session.Isolation()
+	case isolation != "" && j.Progress.Cached.Load() < j.Session.Plan.Size && !peersSufficed:
+		return isolation
+	case slow != "":
+		return fmt.Sprintf("node %s has downloaded more than its share of the image, because node %s sent too little; "+
+			"if the image's source is slow, stage it beforehand, and otherwise ask the administrator to check that node", j.swarm.o.Name, slow)
 	}
 	return ""
 }

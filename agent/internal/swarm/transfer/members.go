@@ -4,6 +4,7 @@ import (
 	"context"
 	"log/slog"
 	"slices"
+	"sync/atomic"
 	"time"
 
 	"github.com/muster-hpc/muster/agent/control"
@@ -30,6 +31,7 @@ type members struct {
 	log        *slog.Logger
 	ctx        context.Context // of the job
 	background await.Group
+	slowParent atomic.Pointer[string] // the first that this node has left as too slow
 }
 
 func newMembers(ctx context.Context, node *cluster.Node, p *resolve.Plan, t *progress.Tracker) *members {

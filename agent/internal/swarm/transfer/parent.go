@@ -96,6 +96,7 @@ func (p *parent) run() error {
 	case err != nil:
 		d.node.NoteDataError(&d.client.Contacts, p.name, err)
 		if d.exclude(p.node, err.Error(), p.waited) && errors.Is(err, peer.ErrSlow) {
+			d.slowParent.CompareAndSwap(nil, &p.name)
 			d.notify(peer.Note{Kind: peer.NoteSlow}, p.node)
 		}
 	}

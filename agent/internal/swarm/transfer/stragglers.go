@@ -11,6 +11,14 @@ import (
 // errLeft marks a stream that the Referee has ended, as opposed to one that has failed.
 var errLeft = fmt.Errorf("%w", peer.ErrSlow)
 
+// SlowParent returns a node that this one has left as too slow, if it has then exceeded its share. Otherwise it returns "".
+func (s *Session) SlowParent() string {
+	if name := s.slowParent.Load(); name != nil && s.ExceedsShare() {
+		return *name
+	}
+	return ""
+}
+
 // reviewParents ends the streams that the Referee rejects, until the download ends.
 func (d *download) reviewParents() {
 	var referee planner.Referee
@@ -21,7 +29,7 @@ func (d *download) reviewParents() {
 		}
 		d.review(&referee, planner.View{
 			Now: time.Now(), Received: d.Progress.Received(), RegistryRate: d.router.registry.link.Rate(planner.DefaultRun),
-			Starved: starved, Background: d.budgeted(),
+			Starved: starved, Background: d.budgeted() || d.router.registry.trickles(), // in both cases, healthy parents are slow
 		})
 	}
 }
