@@ -20,8 +20,8 @@ import (
 // caller that has just found a new version.
 func (r *Resolver) checkRegistry(ctx context.Context, q Request, repo origin.Repository) error {
 	ref := repo.Reference()
-	needsRegistry := r.lastCached(q) == "" || q.Wanted != ""
-	hasOnlyCopy := r.hasOtherCopy(q) && needsRegistry && !r.hasOwnCopysVersion(q, ref)
+	needsRegistry := func() bool { return q.Wanted != "" || r.lastCached(q) == "" } // reads a manifest
+	hasOnlyCopy := r.hasOtherCopy(q) && needsRegistry() && !r.hasOwnCopysVersion(q, ref)
 	failedBefore := q.ForCopy && q.Delegation == "" && r.unreachable.Has(ref.Registry)
 	isCallerFaster := q.Waited > 0 && q.Waited < quickLookup && r.hasUnwantedVersion(q, ref)
 	if !hasOnlyCopy && !failedBefore && !isCallerFaster {

@@ -162,7 +162,7 @@ func (s *server) openImage(ctx context.Context, p tree.Presentation, notes io.Wr
 	if !s.isWanted(img.Image) {
 		return nil, errors.Join(errors.New("the image is not the version that was asked for"), img.Close())
 	}
-	if sentence := s.outageWarning(img.Offline, s.opener.NeedsOtherTasks(img)); sentence != "" {
+	if sentence := s.outageWarning(img.Offline, s.StagedOnly && s.opener.NeedsOtherTasks(img)); sentence != "" {
 		tellOnce(s.opener.Notify, sentence)
 	}
 	s.resolved = img.Resolved

@@ -117,11 +117,9 @@ func Join(ctx context.Context, j Options, q control.StageRequest, o image.Option
 	go func() { cancel(awaitDeparture(opening, peers)) }()
 	var fallback atomic.Pointer[string]
 	fallback.Store(new(absenceNotice(len(l.Nodes), len(j.Launch.Nodes))))
-	go func() { // the start does not wait for this, so the sentence may be only in a later record
-		if sentence := r.checkFirewall(context.WithoutCancel(ctx), members); sentence != "" {
-			fallback.Store(new(cmp.Or(*fallback.Load(), sentence)))
-		}
-	}()
+	if *fallback.Load() == "" { // the start does not wait for this check, so its sentence may be only in a later record
+		go func() { fallback.Store(new(r.checkFirewall(context.WithoutCancel(ctx), members))) }()
+	}
 	recorder := &Recorder{Launch: l, FromCaches: j.FromCaches}
 	recorder.Records = func(time.Duration) []control.Record { return j.recordsOf(m, *fallback.Load()) }
 	o.OnReadWait = recorder.ReadWait

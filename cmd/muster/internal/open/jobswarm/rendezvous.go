@@ -120,7 +120,7 @@ func (r *rendezvous) checkFirewall(ctx context.Context, members roster) string {
 		if err == nil {
 			_ = conn.Close()
 		}
-		if ctx.Err() != nil || !firewall.IsBlocked(err) {
+		if !firewall.IsBlocked(err) {
 			return ""
 		}
 	}
