@@ -54,7 +54,7 @@ func (s *Search) earlierDocument(ctx context.Context, id string, key ztoc.Digest
 	defer cancel()
 	giveUp := time.AfterFunc(n.Timeout/10, cancel)
 	defer giveUp.Stop()
-	pulls := n.JoinPulls(ctx, new(cluster.Contacts), id, []ztoc.Digest{key})[key].Earlier
+	pulls := s.earlierPulls(ctx, id, key)
 	giveUp.Reset(3 * n.Timeout) // a token, an index, a manifest and a configuration are fetched in turn
 	for _, p := range pulls {
 		if content, err := cluster.Ask(ctx, n, p.Node, awaitDocumentRPC, p.ID); err == nil {

@@ -16,6 +16,7 @@ const parallelIndexes = 4
 
 // Indexes implements image.Options.PeerIndexes.
 func (s *Search) Indexes(ctx context.Context, img origin.Image, layers []origin.Descriptor) [][]byte {
+	defer s.askingPeers()()
 	s.Locate(ctx, img, layers)
 	s.checkVoters(s.answers)
 	indexes := cluster.FanOut(layers, parallelIndexes, func(l origin.Descriptor) []byte { return s.index(ctx, l) })

@@ -14,6 +14,7 @@ import (
 	"github.com/muster-hpc/muster/agent/internal/swarm/ranges"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/internal/await"
+	"github.com/muster-hpc/muster/internal/stopwatch"
 	"github.com/muster-hpc/muster/peer"
 	"github.com/muster-hpc/muster/ztoc"
 )
@@ -38,8 +39,9 @@ type Job struct {
 type Search struct {
 	c        *Catalog
 	job      Job
-	silent   *cluster.Health // peers are waited for only once
-	trustJob bool            // see TrustJob
+	silent   *cluster.Health      // peers are waited for only once
+	trustJob bool                 // see TrustJob
+	paused   *stopwatch.Stopwatch // see Pause
 
 	once      await.Once
 	layers    []ztoc.BlobRef // of which this node lacks the data or the index
@@ -51,11 +53,26 @@ type Search struct {
 // Search begins a search.
 func (c *Catalog) Search(j Job) *Search {
 	j.Hosts, j.Resolvers = c.Node.Others(j.Hosts[:min(len(j.Hosts), jobPeers)]), c.Node.Others(j.Resolvers)
-	return &Search{c: c, job: j, silent: c.Node.Health.Scope()}
+	return &Search{c: c, job: j, silent: c.Node.Health.Scope(), paused: new(stopwatch.Stopwatch)}
 }
 
 // TrustJob makes one node of the job a quorum. What the search finds may then be used for that job only.
 func (s *Search) TrustJob() { s.trustJob = true }
+
+// Pause makes the search stop originWait while it asks peers, so that reports do not blame the registry for them. A wait for an earlier
+// resolver's download still counts.
+func (s *Search) Pause(originWait *stopwatch.Stopwatch) { s.paused = originWait }
+
+func (s *Search) askingPeers() (done func()) {
+	s.paused.Stop()
+	return s.paused.Start
+}
+
+// earlierPulls enters a download in the pull directory, and returns those that began before it.
+func (s *Search) earlierPulls(ctx context.Context, id string, key ztoc.Digest) []cluster.Pull {
+	defer s.askingPeers()()
+	return s.c.Node.JoinPulls(ctx, new(cluster.Contacts), id, []ztoc.Digest{key})[key].Earlier
+}
 
 type answer[A any] struct {
 	from  peer.Host
@@ -108,6 +125,7 @@ func (s *Search) holders(ctx context.Context, count int, keys ...ztoc.Digest) (c
 
 // Image returns what an earlier job got for a registry's reference. The caller must verify it (origin.Replay).
 func (s *Search) Image(ctx context.Context, ref origin.Reference) (origin.Image, bool) {
+	defer s.askingPeers()()
 	key := imageKey(ref, s.job.Platform)
 	if img, ok := s.c.images.Get(key); ok || ref.IsLocal() {
 		return img.Image, !ref.IsLocal()
@@ -181,6 +199,7 @@ func (s *Search) IsSlow(node string) bool {
 
 // SmallLayer returns a holder's copy of a layer that the resolver would pull whole, or nil.
 func (s *Search) SmallLayer(ctx context.Context, d ztoc.Digest) []byte {
+	defer s.askingPeers()()
 	i := slices.IndexFunc(s.layers, func(l ztoc.BlobRef) bool { return l.Digest == d && l.Size < image.WholeBelow })
 	if i < 0 {
 		return nil

@@ -59,7 +59,7 @@ func (s *Search) Shared(
 	c.downloads.Store(id, d)
 	time.AfterFunc(downloadTTL, func() { c.downloads.Delete(id) }) // it has credentials
 	key := cluster.PullKey(img.Ref.Registry, ref.Digest)
-	earlier := c.Node.JoinPulls(ctx, new(cluster.Contacts), id, []ztoc.Digest{key})[key].Earlier
+	earlier := s.earlierPulls(ctx, id, key)
 	if b = s.fromEarlier(ctx, d, earlier); b == nil {
 		if b, err = fromRegistry(); err != nil {
 			return nil, err

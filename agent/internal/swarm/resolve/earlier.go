@@ -17,7 +17,6 @@ import (
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/internal/await"
 	"github.com/muster-hpc/muster/internal/panics"
-	"github.com/muster-hpc/muster/internal/stopwatch"
 	"github.com/muster-hpc/muster/lazyfs"
 	"github.com/muster-hpc/muster/ztoc"
 )
@@ -183,7 +182,7 @@ func (r *Resolver) surveyEarlier(ctx context.Context, q Request, ref string) (*e
 	}
 	v, o := &earlierVersion{repo: repo, search: r.search(q)}, r.Image
 	v.search.TrustJob()
-	o.Repo = &cachingRepository{Repository: repo, r: r, search: untimedSearch{v.search, new(stopwatch.Stopwatch)}, registry: authz.RegistryOf(ref)}
+	o.Repo = &cachingRepository{Repository: repo, r: r, search: v.search, registry: authz.RegistryOf(ref)}
 	o.Platform, o.PeerIndexes, o.Compare = q.Platform, v.search.Indexes, true
 	o.AskAlways = !q.Privileged() && !r.Authz.ImageAllowed(ref, q.UID)
 	if v.Surveyed, err = image.Survey(ctx, o); err != nil {

@@ -16,6 +16,7 @@ import (
 	"github.com/muster-hpc/muster/agent/fetch"
 	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/internal/memo"
+	"github.com/muster-hpc/muster/agent/internal/swarm/catalog"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/ztoc"
 )
@@ -53,7 +54,7 @@ func (r *Resolver) DecodeImage(b []byte, q Request, p *Plan) (img origin.Image, 
 type cachingRepository struct {
 	origin.Repository
 	r           *Resolver
-	search      untimedSearch
+	search      *catalog.Search
 	registry    string
 	request     Request
 	hasFallback bool          // the caller can start without this node, so it does not wait for a pull limit or an outage

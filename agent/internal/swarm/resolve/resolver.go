@@ -138,9 +138,9 @@ func (r *Resolver) resolve(ctx context.Context, q Request, originWait *stopwatch
 	registry, o := authz.RegistryOf(ref), r.imageOptions(q)
 	accepted := ref != q.Image && r.Authz.ImagePublic(ref)
 	search := r.search(q)
-	peers := untimedSearch{search, originWait}
-	caching := &cachingRepository{Repository: repo, r: r, search: peers, registry: registry, request: q, hasFallback: r.hasOtherCopy(q)}
-	o.Repo, o.PeerIndexes = caching, peers.Indexes
+	search.Pause(originWait)
+	caching := &cachingRepository{Repository: repo, r: r, search: search, registry: registry, request: q, hasFallback: r.hasOtherCopy(q)}
+	o.Repo, o.PeerIndexes = caching, search.Indexes
 	o.OnResolved = func(img origin.Image) error {
 		if err := r.checkLayers(ctx, q, repo, img); err != nil {
 			return err
