@@ -193,6 +193,23 @@ func (s *Store) Room() int64 {
 	return withMargin(s.capacity()) - taken
 }
 
+// CheckDisk returns ErrNoSpace if the download of some reserved blobs would fill the disk and then fail, even after eviction.
+func (s *Store) CheckDisk(reserved []ztoc.BlobRef) error {
+	var missing int64
+	for _, ref := range reserved {
+		missing += ref.Size - s.Present(ref)
+	}
+	size, free := s.diskSpace()
+	if size == 0 || missing <= free {
+		return nil
+	}
+	taken, _ := s.withPinned(s.lockedSpace(nil)) // after an error eviction fails too, which writes will report
+	if taken <= s.Used()+free {
+		return nil
+	}
+	return fmt.Errorf("%w %s: the image needs %d more bytes, and the disk has %d", ErrNoSpace, s.dir, missing, free)
+}
+
 // lockedSpace returns the space of each mapped file and reserved blob, by path. That of the blobs in except is zero.
 func (s *Store) lockedSpace(except map[ztoc.BlobRef]bool) map[string]int64 {
 	s.reconcile()

@@ -11,6 +11,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/fetch"
 	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/internal/await"
@@ -247,7 +248,17 @@ func (s *space) reserve() error {
 	if err != nil {
 		return err
 	}
-	return s.admitPrestage(blobs)
+	if s.mustFitDisk() {
+		err = st.CheckDisk(blobs)
+	}
+	return cmp.Or(err, s.admitPrestage(blobs))
+}
+
+// mustFitDisk is false for a job with an index, which can run on a full disk by reading uncached. A command can do so without the agent.
+func (s *space) mustFitDisk() bool {
+	j := s.job
+	needsAll := j.traits().Leased || j.Request().Ready == control.Complete || j.Session.Plan.LargestUnindexed() >= 0
+	return needsAll && !j.traits().Member && !j.pacer.schedule().OnDemand
 }
 
 // reserveOnceOwned makes room for a download that a peer has started, as soon as this node's own request arrives.
