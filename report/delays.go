@@ -65,7 +65,8 @@ func longestWait(visits []*visit) *visit {
 func (r *Report) explain(by route, run, earlier, ofImage []*visit) {
 	r.Slow = slowHosts(r)
 	r.wasDisrupted = len(earlier) > 0 || slices.ContainsFunc(run, func(v *visit) bool {
-		return v.State.Offline || max(v.phases[phaseRetry], measured(v.Record).FailedAt.Seconds()) >= slowStart
+		wasOverlapped := v.unwaited() >= max(slowStart/2, v.took()/10) // its wait says nothing about the download's speed
+		return wasOverlapped || v.State.Offline || max(v.phases[phaseRetry], measured(v.Record).FailedAt.Seconds()) >= slowStart
 	})
 	e := explainer{r, by, run, longestWait(run), ofImage}
 	if r.Reads != nil {

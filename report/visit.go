@@ -127,7 +127,16 @@ func (v *visit) took() float64 {
 	if !v.asked || v.Asked == podsRunning {
 		return v.State.Took.Seconds()
 	}
-	return length(v.own)
+	return length(v.own) + v.unwaited()
+}
+
+// unwaited returns the seconds before the image was ready in which the job did something else, as after a prolog's deadline.
+func (v *visit) unwaited() float64 {
+	ready, wasReady := v.State.At(control.PointReady + string(v.Asked))
+	if !wasReady || !v.asked {
+		return 0
+	}
+	return max(0, time.Duration(instant(v.Began.Add(ready))-v.start).Seconds()-length(v.own))
 }
 
 // isRetriedBy reports whether the job went on waiting between v and the node's next visit. ends are when the job has

@@ -58,14 +58,14 @@ func (e Evaluation) Run(file string) (scores any, print func(io.Writer), err err
 	}
 	dropped := len(events) - len(costmodel.Usable(events))
 	if dropped == len(events) {
-		return nil, nil, input.Errorf("%s: all %d events were cached: nothing to score", file, dropped)
+		return nil, nil, input.Errorf("%s: all %d events were cached, shared or disrupted: nothing to score", file, dropped)
 	}
 	c, err := e.compare(events)
 	if scores = c; e.Model != "" {
 		scores = c.Model
 	}
 	return scores, func(w io.Writer) {
-		fmt.Fprintf(w, "%s; %d events dropped as cached\n\n", c.Split, dropped)
+		fmt.Fprintf(w, "%s; %d events dropped as cached, shared or disrupted\n\n", c.Split, dropped)
 		printAccuracy(w, c.Printed)
 		printScores(w, "model, per node", c.Model)
 		if e.Model == "" {
@@ -120,7 +120,7 @@ func printScoreTable(w io.Writer, title string, names []string, scores ...costmo
 
 // PrintFit describes a model that was written to the file out.
 func PrintFit(w io.Writer, s costmodel.Summary, out string) {
-	fmt.Fprintf(w, "%s: fitted on %d events of %d runs (%s), %d events dropped as cached\n\n", out, s.Events, s.Runs, s.Source, s.Dropped)
+	fmt.Fprintf(w, "%s: fitted on %d events of %d runs (%s), %d events dropped as cached, shared or disrupted\n\n", out, s.Events, s.Runs, s.Source, s.Dropped)
 	printAccuracy(w, s.Accuracy)
 	tw := tabwriter.NewWriter(w, 2, 8, 2, ' ', 0)
 	fmt.Fprintln(tw, "FORMULA\tRUNS\tFIXED s\ts/LAYER\ts/GB\ts/GB PER 100 NODES\ts/GB INFLATED")
