@@ -18,7 +18,8 @@ const (
 var examples = []struct{ text, want string }{
 	{bash + "#SBATCH -N4 -t 90 --image a:1 # -N8\nsrun x\n#SBATCH -N9", "4 5400 [{a:1 0}]"},
 	{bash + "#SBATCH --exclusive -n 17 --ntasks-per-node=8 -t 1-12 --comment='a b image=a:1'", "3 129600 [{a:1 0}]"},
-	{bash + "#SBATCH -w n[0-15] --time=10:30 --container-image=me@nvcr.io#nvidia/pytorch:24", "16 630 [{nvcr.io/nvidia/pytorch:24 0}]"},
+	{bash + "#SBATCH -w n[0-15] --time=10:30 --container-image=me@nvcr.io#nvidia/pytorch:24", "16 630 [{nvcr.io/nvidia/pytorch:24 1}]"},
+	{bash + "#SBATCH -N 16 --container-image=a:1\nsrun x", "16 0 [{a:1 0}]"},
 	{bash + "#SBATCH -N1 --image=a\n#SBATCH hetjob\n#SBATCH -N8 --image=b", "9 0 [{b 8} {a 1}]"},
 	{bash + "#SBATCH -N 2-4\nT=1\nexport I=\"a:$T\"\nsrun -l --mpi pmix \\\n --container-image \"${I}\" x --image=cat.png", "2 0 [{a:1 0}]"},
 	{bash + ": \"${I:=a:1}\"\ndeclare -a A=(\n--container-image $I\n)\ntime srun $MORE \"${A[@]}\" x", "0 0 [{a:1 0}]"},

@@ -74,7 +74,22 @@ func parseScript(text string, getenv func(string) string) (*Job, error) {
 		j.skip("The script is not for a POSIX shell; only its directives were read.")
 		return j, nil
 	}
+	j.placeScriptsContainer(text[len(header(text)):])
 	return j, newScriptReader(j, components, getenv).read(text)
+}
+
+// placeScriptsContainer counts the container in which pyxis runs a batch script on the first node only, unless steps may inherit it.
+func (j *Job) placeScriptsContainer(body string) {
+	startsSteps := strings.Contains(body, "srun") || slices.ContainsFunc(mpiLaunchers, func(name string) bool { return strings.Contains(body, name) })
+	for i, image := range j.Images {
+		switch {
+		case !image.holdsScript || image.Nodes == 1:
+		case startsSteps:
+			j.note("The batch script's container is assumed to be started on all nodes, by the script's steps.")
+		default:
+			j.Images[i].Nodes = 1
+		}
+	}
 }
 
 // addComponent adds the nodes and images that a script's directives ask for.
