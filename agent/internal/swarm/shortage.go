@@ -80,7 +80,10 @@ func (sw *Swarm) spaceUsers(except *Job) []string {
 	if st := sw.o.Store; isFullOfOtherFiles(st) {
 		parts = slices.Insert(parts, 0, fmt.Sprintf("other files fill the disk, where the cache has only %.1f MB", float64(st.Used())/1e6))
 	}
-	return append(parts, largestCaches(sw.o.Store.UserStores())...)
+	if caches := largestCaches(sw.o.Store.UserStores()); len(caches) > 0 {
+		parts = append(parts, "elsewhere on the disk "+strings.Join(caches, ", "))
+	}
+	return parts
 }
 
 // pinnedBytes returns the size of the blobs that pins name.

@@ -201,12 +201,7 @@ func (s *space) reserve() error {
 		}
 		return nil
 	}
-	var blobs []ztoc.BlobRef
-	for n, b := range p.Spec.Blobs {
-		if !p.IsForReuse(n) {
-			blobs = append(blobs, b.BlobRef)
-		}
-	}
+	blobs := s.blobs()
 	s.evictUserCaches(blobs)
 	if s.isVital() {
 		st.GrowFor(p.Size, 0)
@@ -248,17 +243,31 @@ func (s *space) reserve() error {
 	if err != nil {
 		return err
 	}
-	if s.mustFitDisk() {
-		err = st.CheckDisk(blobs)
+	if t.Leased || j.Request().Ready == control.Complete || p.LargestUnindexed() >= 0 { // other jobs start first; see indexAndDeliver
+		err = s.checkDisk()
 	}
 	return cmp.Or(err, s.admitPrestage(blobs))
 }
 
-// mustFitDisk is false for a job with an index, which can run on a full disk by reading uncached. A command can do so without the agent.
-func (s *space) mustFitDisk() bool {
+// blobs returns what the job reserves.
+func (s *space) blobs() (blobs []ztoc.BlobRef) {
+	p := s.job.Session.Plan
+	for n, b := range p.Spec.Blobs {
+		if !p.IsForReuse(n) {
+			blobs = append(blobs, b.BlobRef)
+		}
+	}
+	return blobs
+}
+
+// checkDisk fails if the download of a reserved image can only fill the disk, to which other jobs write too.
+func (s *space) checkDisk() error {
 	j := s.job
-	needsAll := j.traits().Leased || j.Request().Ready == control.Complete || j.Session.Plan.LargestUnindexed() >= 0
-	return needsAll && !j.traits().Member && !j.pacer.schedule().OnDemand
+	downloadsAll := !j.pacer.schedule().OnDemand && len(j.Session.Plan.Donors) == 0
+	if s.size.Load() == 0 || !downloadsAll || j.traits().Member { // a user's store has its own check
+		return nil
+	}
+	return j.swarm.o.Store.CheckDisk(s.blobs())
 }
 
 // reserveOnceOwned makes room for a download that a peer has started, as soon as this node's own request arrives.

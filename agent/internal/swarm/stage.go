@@ -1,6 +1,7 @@
 package swarm
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -185,7 +186,7 @@ func (j *Job) indexAndDeliver(ctx context.Context) error {
 			j.reached(control.Warm)
 		}
 	}
-	return err
+	return cmp.Or(err, j.space.checkDisk()) // the job then goes on without a background download
 }
 
 func (j *Job) authorize(ctx context.Context) error {
