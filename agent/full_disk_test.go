@@ -31,7 +31,7 @@ func TestImageThatCannotFitDoesNotFillTheDisk(t *testing.T) {
 		return w.stage(n, 1, func(q *control.StageRequest) { q.Job, q.Ready = job, control.Mounted }).Hosts[0]
 	}
 	refused := stageWithFree("first", 18)
-	if sent := w.proxy.Bytes(registry.Match{Method: "GET", Ref: string(w.layers[0].Digest)}); sent > 1<<20 || !strings.Contains(refused.Error, "free space") {
+	if sent := w.proxy.Bytes(registry.Match{Method: "GET", Ref: string(w.layers[0].Digest)}); sent > 1<<20 || !strings.Contains(refused.Error, "its disk has room for") {
 		t.Errorf("with 18 MiB free, %d bytes were downloaded, and the error is %q", sent, refused.Error)
 	}
 	if fitting := stageWithFree("second", 23); fitting.Error != "" {
@@ -51,7 +51,7 @@ func TestIndexedImageThatCannotFitStartsWithoutItsDownload(t *testing.T) {
 	}
 	w.until(func() bool {
 		s, err := n.client.Status(t.Context(), control.StatusRequest{Job: "job"})
-		return err == nil && strings.Contains(s.Jobs[0].State.Incomplete, "free space")
+		return err == nil && strings.Contains(s.Jobs[0].State.Incomplete, "its disk has room for")
 	})
 	if sent := w.proxy.Bytes(registry.Match{Method: "GET"}); sent > 15<<20 {
 		t.Errorf("with 18 MiB free, %d bytes were downloaded", sent)

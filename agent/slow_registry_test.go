@@ -31,8 +31,8 @@ func TestSlowRegistryCostsOneCopyOrASentence(t *testing.T) {
 				if copies > 1.1 && !isExcused {
 					t.Errorf("the registry sent %.2f copies; the job was told: %v", copies, isTold)
 				}
-				if isTold && c.oneCopy {
-					t.Error("the job was told of a fallback")
+				if isTold && copies < 1.01 {
+					t.Error("the job was told of a fallback that did not happen")
 				}
 			})
 		})

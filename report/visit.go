@@ -130,13 +130,15 @@ func (v *visit) took() float64 {
 	return length(v.own) + v.unwaited()
 }
 
-// unwaited returns the seconds before the image was ready in which the job did something else, as after a prolog's deadline.
+// unwaited returns the seconds in which the job did something else after its prolog's deadline, until the image was mounted. A higher
+// readiness does not count, because a later step may have asked for it.
 func (v *visit) unwaited() float64 {
-	ready, wasReady := v.State.At(control.PointReady + string(v.Asked))
-	if !wasReady || !v.asked {
+	_, hadProlog := v.State.Part(control.PartProlog)
+	mounted, wasMounted := v.State.At(control.PointReady + string(control.Mounted))
+	if !hadProlog || !wasMounted || !v.asked {
 		return 0
 	}
-	return max(0, time.Duration(instant(v.Began.Add(ready))-v.start).Seconds()-length(v.own))
+	return max(0, time.Duration(instant(v.Began.Add(mounted))-v.start).Seconds()-length(v.own))
 }
 
 // isRetriedBy reports whether the job went on waiting between v and the node's next visit. ends are when the job has

@@ -199,15 +199,21 @@ func (s *Store) CheckDisk(reserved []ztoc.BlobRef) error {
 	for _, ref := range reserved {
 		missing += ref.Size - s.Present(ref)
 	}
-	size, free := s.diskSpace()
-	if size == 0 || missing <= free {
+	if size, free := s.diskSpace(); size == 0 || missing <= free {
 		return nil
 	}
-	taken, _ := s.withPinned(s.lockedSpace(nil)) // after an error eviction fails too, which writes will report
-	if taken <= s.Used()+free {
+	s.reconcile()
+	allocated := map[string]int64{} // and not what is reserved, because other jobs may never download it
+	for _, it := range s.lockedItems() {
+		allocated[it.path] = it.alloc
+	}
+	kept, _ := s.withPinned(allocated) // after an error eviction fails too, which writes will report
+	evictable := max(0, s.Used()-kept)
+	_, free := s.diskSpace()
+	if missing <= free+evictable {
 		return nil
 	}
-	return fmt.Errorf("%w %s: the image needs %d more bytes, and the disk has %d", ErrNoSpace, s.dir, missing, free)
+	return fmt.Errorf("%w %s: the image needs %.1f MB, and its disk has room for %.1f MB", ErrNoSpace, s.dir, float64(missing)/1e6, float64(free+evictable)/1e6)
 }
 
 // lockedSpace returns the space of each mapped file and reserved blob, by path. That of the blobs in except is zero.

@@ -521,3 +521,27 @@ func TestDownloadEvictsOlderImagesOnAShortDisk(t *testing.T) {
 		t.Errorf("%d bytes of the new image stay", it.alloc)
 	}
 }
+
+// Another job has reserved more than the disk can hold, and runs without its download.
+func TestCheckDiskCountsWhatCanBeEvicted(t *testing.T) {
+	s := shortDisk(t, "100m")
+	s.sharesDisk = false
+	s.quota.Store(200 << 20)
+	must(t, os.WriteFile(s.dir+"/../users", make([]byte, 70<<20), 0o600))
+	for _, key := range []string{"a", "b", "c", "d"} {
+		must(t, s.PutBytes(KindRef, key, make([]byte, 5<<20)))
+	}
+	reserve := func(name string, mib int64) []ztoc.BlobRef {
+		layers := []ztoc.BlobRef{{Digest: ztoc.DigestOf([]byte(name)), Size: mib << 20}}
+		r, err := s.Reserve(layers)
+		must(t, err)
+		t.Cleanup(r.Release)
+		return layers
+	}
+	if s.CheckDisk(reserve("large", 35)) == nil {
+		t.Error("35 MiB fit into 10 that are free and 20 that can be evicted")
+	}
+	if err := s.CheckDisk(reserve("small", 25)); err != nil {
+		t.Error(err)
+	}
+}

@@ -60,7 +60,7 @@ func (a *app) estimateEvaluateCommand() *cobra.Command {
 each fold is predicted by a model of the other folds, and compared with two linear baselines.
 
 Errors are |predicted - observed| / observed: mdape is their median, p90 their 90th percentile.
-Cached pulls (suspect_cached, or pull_s of 0.05 or less) are dropped.`,
+Cached pulls (suspect_cached, or pull_s of 0.05 or less) are dropped, like shared and disrupted starts.`,
 		Args: arguments(cobra.ExactArgs(1)),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if e.Model != "" && (cmd.Flags().Changed("folds") || cmd.Flags().Changed("by") || e.UpTo != 0) {

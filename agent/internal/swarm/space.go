@@ -243,10 +243,17 @@ func (s *space) reserve() error {
 	if err != nil {
 		return err
 	}
-	if t.Leased || j.Request().Ready == control.Complete || p.LargestUnindexed() >= 0 { // other jobs start first; see indexAndDeliver
+	if s.awaitsDownload() { // other jobs start first; see indexAndDeliver
 		err = s.checkDisk()
 	}
 	return cmp.Or(err, s.admitPrestage(blobs))
+}
+
+// awaitsDownload reports whether the job cannot start before most of its image is cached.
+func (s *space) awaitsDownload() bool {
+	q, p := s.job.Request(), s.job.Session.Plan
+	isWarmOnlyWhenComplete := q.Ready == control.Warm && !p.Spec.KnowsFirst()
+	return q.Ready == control.Complete || q.ForCopy || isWarmOnlyWhenComplete || p.LargestUnindexed() >= 0
 }
 
 // blobs returns what the job reserves.
@@ -267,7 +274,11 @@ func (s *space) checkDisk() error {
 	if s.size.Load() == 0 || !downloadsAll || j.traits().Member { // a user's store has its own check
 		return nil
 	}
-	return j.swarm.o.Store.CheckDisk(s.blobs())
+	err := j.swarm.o.Store.CheckDisk(s.blobs())
+	if err == nil {
+		return nil
+	}
+	return fmt.Errorf("%w%s; ask an administrator to free space on node %s", err, j.swarm.recordRefusal(j), j.swarm.o.Name)
 }
 
 // reserveOnceOwned makes room for a download that a peer has started, as soon as this node's own request arrives.

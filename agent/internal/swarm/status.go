@@ -66,7 +66,7 @@ func (j *Job) whyNotShared() string {
 	case isolation != "" && j.Progress.Cached.Load() < j.Session.Plan.Size && !peersSufficed:
 		return isolation
 	case slow != "":
-		return fmt.Sprintf("node %s has downloaded more than its share of the image, because node %s sent too little; "+
+		return fmt.Sprintf("node %s has downloaded more than its share of the image, because data came too slowly through node %s; "+
 			"if the image's source is slow, stage it beforehand, and otherwise ask the administrator to check that node", j.swarm.o.Name, slow)
 	}
 	return ""

@@ -69,12 +69,12 @@ func parseScript(text string, getenv func(string) string) (*Job, error) {
 			j.note("#" + m[1] + " directives are not read; give --hosts and --time.")
 		}
 	}
+	j.placeScriptsContainer(text[len(header(text)):])
 	if first, _, _ := strings.Cut(strings.TrimSpace(text), "\n"); strings.HasPrefix(first, "#!") &&
 		(!strings.Contains(first, "sh") || strings.Contains(first, "csh")) {
 		j.skip("The script is not for a POSIX shell; only its directives were read.")
 		return j, nil
 	}
-	j.placeScriptsContainer(text[len(header(text)):])
 	return j, newScriptReader(j, components, getenv).read(text)
 }
 

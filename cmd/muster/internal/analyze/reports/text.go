@@ -114,7 +114,7 @@ func elapsed(r *report.Report) (seconds float64) {
 		switch {
 		case r.Ready == 0:
 			seconds = max(seconds, h.Start+h.Took)
-		case h.Took > 0: // the makespan leaves out a pause between the prolog's wait and the step's
+		case h.Took > 0: // the makespan leaves out a pause between the mount and a step's wait
 			seconds = max(seconds, h.Phases[string(r.Asked)])
 		}
 	}
