@@ -96,12 +96,19 @@ func (e explainer) blameIsolation(delays []Delay) {
 		peer = "task"
 	}
 	isolation := "the " + peer + "s could not reach each other"
+	seeNote := "see the note on the " + peer + " that cannot reach another"
+	for i, s := range e.r.Slow {
+		mayHaveWaitedInVain := slices.Contains([]Cause{CauseUnknown, CauseOrigin, CauseParent}, s.Cause)
+		if mayHaveWaitedInVain && delayedTheJob {
+			e.r.Slow[i].Remedy = seeNote
+		}
+	}
 	for i, d := range delays {
 		movesData := d.Phase == phaseRead || d.Phase == phaseDownload || d.Phase == phaseIndex
 		asksPeers := movesData || slices.Contains([]string{phaseResolve, phaseChecks, control.PartRendezvous}, d.Phase)
 		tookOwnCopy := movesData && d.Kind == CauseOrigin && e.r.Bytes.Peer == 0
 		waitedInVain := asksPeers && d.Kind == CauseUnknown
-		remedy := "see the note on the " + peer + " that cannot reach another"
+		remedy := seeNote
 		switch {
 		case d.Kind == causeNoIndex && delayedTheJob:
 			d.Cause, remedy = isolation+", and "+d.Cause, remedy+"; for the index, "+d.Remedy

@@ -52,14 +52,15 @@ func (e explainer) readSource() string {
 	}
 	behindLink := slowLink(hosts, r.Reads.Seconds)
 	writer := slices.MaxFunc(e.run, func(a, b *visit) int { return cmp.Compare(a.Waits.Work.Write, b.Waits.Work.Write) })
+	isOriginFast := e.mostFetchersFinishedEarly()
 	switch {
 	case writer.Waits.Work.Write.Seconds() >= max(slowStart, r.Reads.Seconds*3/4): // other jobs' writes count too
 		return sourceDisk + writer.State.Host
 	case areLinksSlow(hosts, r.Reads.Seconds):
 		return sourceLinks
-	case e.waitedForOrigin(r.Reads.Seconds, behindLink, (*visit).originWaitOfReads):
+	case !isOriginFast && e.waitedForOrigin(r.Reads.Seconds, behindLink, (*visit).originWaitOfReads):
 		return originOf(r.Image)
-	case e.waitedForOrigin(r.Reads.Seconds, behindLink, func(v *visit) float64 { return (v.Waits.Origin + v.Waits.Following).Seconds() }):
+	case !isOriginFast && e.waitedForOrigin(r.Reads.Seconds, behindLink, func(v *visit) float64 { return (v.Waits.Origin + v.Waits.Following).Seconds() }):
 		return originOf(r.Image) + throughEarlier
 	case behindLink != "":
 		return sourceLink + behindLink
@@ -71,6 +72,22 @@ func (e explainer) readSource() string {
 		return sourceAgent
 	}
 	return sourceUnknown
+}
+
+// mostFetchersFinishedEarly reports whether half of the nodes with a full share of the download got it before any read had to wait.
+func (e explainer) mostFetchersFinishedEarly() bool {
+	largest := slices.MaxFunc(e.run, func(a, b *visit) int { return cmp.Compare(a.State.Bytes.Origin, b.State.Bytes.Origin) }).State.Bytes.Origin
+	var fetchers, early int
+	for _, v := range e.run {
+		if 2*v.State.Bytes.Origin <= largest {
+			continue
+		}
+		fetchers++
+		if v.originWaitOfReads() == 0 && v.Waits.Following == 0 {
+			early++
+		}
+	}
+	return fetchers > 1 && 2*early >= fetchers
 }
 
 // originWaitOfReads returns for how many seconds the node waited for the origin once its programs ran. They may have started before the

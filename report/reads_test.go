@@ -29,7 +29,7 @@ func TestSlowReads(t *testing.T) {
 	} {
 		stage, hosts := stageOf(2)
 		stage.Job, stage.Image, stage.Agentless, stage.Asked = x.job, x.image, x.agentless, control.Mounted
-		for i, waits := range []control.Waits{{Reads: 40 * second, Origin: x.originWait}, {Reads: 60 * second}} {
+		for i, waits := range []control.Waits{{Reads: 40 * second, Origin: x.originWait}, {Reads: 60 * second, Origin: x.originWait}} {
 			c := &hosts[i].Records[0]
 			c.Waits, c.State.Took, c.State.Phases, c.State.Mount, c.State.Bytes = waits, second, nil, x.mount, x.bytes
 		}
