@@ -125,7 +125,7 @@ func (s *Store) putFile(path, tempPrefix, inventoryLine string, limit int64, wri
 		return s.spaceError(err)
 	}
 	defer t.discard()
-	w := &chargedWriter{s: s, f: t.f, sum: newSum(), limit: limit}
+	w := &chargedWriter{s: s, f: t.f, sum: newSum(), limit: limit, optional: tempPrefix == warmTemp}
 	err = write(w)
 	if tempPrefix == warmTemp && !stillAtPath(t.f) { // evicted meanwhile; the evictor has corrected the counter
 		return fmt.Errorf("%w: %s", ErrNoSpace, s.dir)
@@ -159,10 +159,13 @@ type chargedWriter struct {
 	charged int64
 	written int64
 	err     error
+
+	optional bool // others may fill the disk while it is written, and it then gives way
 }
 
 func (w *chargedWriter) Write(p []byte) (n int, err error) {
-	if w.written+int64(len(p)) > w.limit {
+	givesWay := w.optional && isOnLastSpace(w.f)
+	if givesWay || w.written+int64(len(p)) > w.limit {
 		w.err = fmt.Errorf("%w: %s", ErrNoSpace, w.s.dir)
 	}
 	for n < len(p) && w.err == nil {

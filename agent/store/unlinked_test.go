@@ -3,6 +3,7 @@ package store
 import (
 	"errors"
 	"fmt"
+	"io"
 	"net"
 	"os"
 	"strings"
@@ -543,5 +544,24 @@ func TestCheckDiskCountsWhatCanBeEvicted(t *testing.T) {
 	}
 	if err := s.CheckDisk(reserve("small", 25)); err != nil {
 		t.Error(err)
+	}
+}
+
+func TestWarmFileGivesWayOnADiskThatFillsMeanwhile(t *testing.T) {
+	s := shortDisk(t, "200m")
+	s.sharesDisk = false
+	s.quota.Store(100 << 20)
+	written := 0
+	err := s.PutSpare(KindWarm, "copy", 16<<20, func(w io.Writer) error {
+		must(t, os.WriteFile(s.dir+"/../users", make([]byte, 190<<20), 0o600))
+		for ; written < 16; written++ {
+			if _, err := w.Write(make([]byte, 1<<20)); err != nil {
+				return err
+			}
+		}
+		return nil
+	})
+	if !errors.Is(err, ErrNoSpace) || written > 4 { // a 32nd of the disk is 6.25 MiB
+		t.Errorf("with 10 MiB free, %d were written: %v", written, err)
 	}
 }

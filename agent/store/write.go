@@ -35,12 +35,14 @@ func (f *file) write(p []byte, off int64) error {
 // wouldTakeLastSpace reports whether a large blob in a user's store must stop growing, so that other programs and small images still
 // find room on the disk.
 func (f *file) wouldTakeLastSpace() bool {
+	return f.s.sharesDisk && f.ref.Size >= minWindow && isOnLastSpace(f.f) && allocated(f.f) < f.ref.Size
+}
+
+// isOnLastSpace reports whether a file's disk is nearly full.
+func isOnLastSpace(f *os.File) bool {
 	var disk unix.Statfs_t
-	if !f.s.sharesDisk || f.ref.Size < minWindow || unix.Fstatfs(int(f.f.Fd()), &disk) != nil {
-		return false
-	}
-	last := min(int64(disk.Blocks)*disk.Bsize/32, 256<<20)
-	return int64(disk.Bavail)*disk.Bsize < last && allocated(f.f) < f.ref.Size
+	err := unix.Fstatfs(int(f.Fd()), &disk)
+	return err == nil && int64(disk.Bavail)*disk.Bsize < min(int64(disk.Blocks)*disk.Bsize/32, 256<<20)
 }
 
 func (f *file) writeOnce(p []byte, off int64) error {
