@@ -47,9 +47,12 @@ func (sw *Swarm) checkQuota(j *Job, p *resolve.Plan) error {
 	if st.WouldFitOnEmptyDisk(p.Size) {
 		users = sw.recordRefusal(j, "other files limit the default quota")
 	}
-	return fmt.Errorf("image %s: its layers have %d bytes, but the cache %s on node %s has room for %d%s: %w; "+
-		"raise store.quota, or use 'muster run', which needs less",
-		p.Spec.Image, p.Size, st.Dir(), sw.o.Name, st.Quota(), users, store.ErrNoSpace)
+	remedy := "raise store.quota"
+	if !j.Request().Leased {
+		remedy += ", or use 'muster run', which needs less"
+	}
+	return fmt.Errorf("image %s: its layers have %d bytes, but the cache %s on node %s has room for %d%s: %w; %s",
+		p.Spec.Image, p.Size, st.Dir(), sw.o.Name, st.Quota(), users, store.ErrNoSpace, remedy)
 }
 
 // recordRefusal notes that j did not fit, and returns the known causes and who has the space, in parentheses after a blank.

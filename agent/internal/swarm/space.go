@@ -103,12 +103,15 @@ func (s *space) reclaimFor(err error) bool {
 	}
 }
 
-// isVital reports whether a scheduler's job fails without this space. A command can fall back on its own cache, and nobody waits for a
-// stage from outside jobs.
+// isVital reports whether a scheduler's job fails without this space. A command can fall back on its own cache if its node has a route
+// to the registry, and nobody waits for a stage from outside jobs.
 func (s *space) isVital() bool {
 	q := s.job.Request()
 	isOutsideJobs := q.StagedOn != "" && q.Within == ""
-	return !q.Leased && !isOutsideJobs && !s.job.traits().needsPrestageRoom
+	sw := s.job.swarm
+	isStrandedInJob := !sw.Node.Seed(sw.o.Name) && !hasDefaultName(q)
+	canFallBack := q.Leased && !isStrandedInJob
+	return !canFallBack && !isOutsideJobs && !s.job.traits().needsPrestageRoom
 }
 
 // growFor raises the default quota after Reserve has failed with err, and reports whether it did.
