@@ -64,6 +64,8 @@ func (e explainer) readSource() string {
 		return originOf(r.Image) + throughEarlier
 	case behindLink != "":
 		return sourceLink + behindLink
+	case isOriginFast && e.most((*visit).originWaitOfReads) >= enough*r.Reads.Seconds: // that node's link, or its path to the origin
+		return sourceUnknown
 	case r.SeedBytes > 0: // their own waits are unknown
 		return sourceSeeds
 	case r.Bytes.Peer > 0:

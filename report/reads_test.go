@@ -137,3 +137,17 @@ func TestFirewallBetweenTasksIsNamedBeforeTheIndex(t *testing.T) {
 		t.Errorf("%v, %+v", err, r.Delays)
 	}
 }
+
+// Both nodes have fetched half of the image, and one had its half before the program read.
+func TestOneNodesWaitDoesNotBlameTheRegistry(t *testing.T) {
+	stage, hosts := stageOf(2)
+	stage.Asked = control.Mounted
+	for i, waits := range []control.Waits{{Reads: 6 * second, Origin: 6 * second}, {}} {
+		c := &hosts[i].Records[0]
+		c.Waits, c.State.Took, c.State.Phases, c.State.Bytes = waits, second, nil, control.Sources{Origin: 50e6, Peer: 50e6}
+	}
+	r, err := report.Of(stage, hosts, 0)
+	if err != nil || len(r.Delays) != 1 || r.Delays[0].Kind != report.CauseUnknown {
+		t.Errorf("%v, %+v", err, r)
+	}
+}
