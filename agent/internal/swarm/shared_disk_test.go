@@ -123,7 +123,7 @@ func TestQuotaThatOtherFilesLimitIsAShortage(t *testing.T) {
 	nodetest.Check(t, unix.Statfs(st.Dir(), &disk))
 	size := int64(disk.Blocks-disk.Bfree+disk.Bavail) * disk.Bsize
 	check := func(bytes int64) error {
-		return n.checkQuota(nil, &resolve.Plan{Size: bytes, Spec: new(planner.JobSpec)})
+		return n.checkQuota(&Job{request: new(request)}, &resolve.Plan{Size: bytes, Spec: new(planner.JobSpec)})
 	}
 	if err := check(size); !errors.Is(err, store.ErrNoSpace) || n.Shortage() != "" {
 		t.Errorf("an image as large as the disk: %v; status: %q", err, n.Shortage())
