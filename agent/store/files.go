@@ -110,12 +110,16 @@ func (s *Store) Put(kind Kind, key string, write func(io.Writer) error) error {
 		if s.sharesDisk {
 			limit = min(limit, s.roomForCopies(sum(s.lockedSpace(nil))))
 		}
-		return s.putFile(path, warmTemp, "", limit, write)
+		return s.putFile(path, kind, "", limit, write)
 	}
-	return s.putFile(path, "", "", math.MaxInt64, write)
+	return s.putFile(path, kind, "", math.MaxInt64, write)
 }
 
-func (s *Store) putFile(path, tempPrefix, inventoryLine string, limit int64, write func(io.Writer) error) error {
+func (s *Store) putFile(path string, kind Kind, inventoryLine string, limit int64, write func(io.Writer) error) error {
+	var tempPrefix string
+	if kind == KindWarm {
+		tempPrefix = warmTemp
+	}
 	var t *temp
 	err := s.retryIfFull(func() (err error) {
 		t, err = s.newNamedTemp(tempPrefix)
@@ -125,9 +129,9 @@ func (s *Store) putFile(path, tempPrefix, inventoryLine string, limit int64, wri
 		return s.spaceError(err)
 	}
 	defer t.discard()
-	w := &chargedWriter{s: s, f: t.f, sum: newSum(), limit: limit, optional: tempPrefix == warmTemp}
+	w := &chargedWriter{s: s, f: t.f, sum: newSum(), limit: limit, optional: kind == KindWarm || kind == KindBacking}
 	err = write(w)
-	if tempPrefix == warmTemp && !stillAtPath(t.f) { // evicted meanwhile; the evictor has corrected the counter
+	if kind == KindWarm && !stillAtPath(t.f) { // evicted meanwhile; the evictor has corrected the counter
 		return fmt.Errorf("%w: %s", ErrNoSpace, s.dir)
 	}
 	if err = cmp.Or(w.err, err); err != nil { // write may have overlooked or wrapped w.err

@@ -547,12 +547,18 @@ func TestCheckDiskCountsWhatCanBeEvicted(t *testing.T) {
 	}
 }
 
-func TestWarmFileGivesWayOnADiskThatFillsMeanwhile(t *testing.T) {
+func TestCopyGivesWayOnADiskThatFillsMeanwhile(t *testing.T) {
+	for _, kind := range []Kind{KindWarm, KindBacking} {
+		t.Run(string(kind), func(t *testing.T) { testCopyGivesWay(t, kind) })
+	}
+}
+
+func testCopyGivesWay(t *testing.T, kind Kind) {
 	s := shortDisk(t, "200m")
 	s.sharesDisk = false
 	s.quota.Store(100 << 20)
 	written := 0
-	err := s.PutSpare(KindWarm, "copy", 16<<20, func(w io.Writer) error {
+	err := s.PutSpare(kind, "copy", 16<<20, func(w io.Writer) error {
 		must(t, os.WriteFile(s.dir+"/../users", make([]byte, 190<<20), 0o600))
 		for ; written < 16; written++ {
 			if _, err := w.Write(make([]byte, 1<<20)); err != nil {

@@ -256,7 +256,8 @@ func (s *space) reserve() error {
 func (s *space) awaitsDownload() bool {
 	q, p := s.job.Request(), s.job.Session.Plan
 	isWarmOnlyWhenComplete := q.Ready == control.Warm && !p.Spec.KnowsFirst()
-	return q.Ready == control.Complete || q.ForCopy || isWarmOnlyWhenComplete || p.LargestUnindexed() >= 0
+	copiesLayers := q.ForCopy && q.Exact // without Exact, the caller only asks what a name means
+	return q.Ready == control.Complete || copiesLayers || isWarmOnlyWhenComplete || p.LargestUnindexed() >= 0
 }
 
 // blobs returns what the job reserves.
