@@ -98,9 +98,11 @@ func (j *timedJob) startWhenComplete() {
 }
 
 // read reads the whole layer on every node, and reports the wait as a mount does.
-func (j *timedJob) read() {
+func (j *timedJob) read() { j.readOn(j.nodes) }
+
+func (j *timedJob) readOn(nodes []*node) {
 	id := agent.OrderID(timedJobName, j.image)
-	for _, err := range cluster.FanOut(j.nodes, len(j.nodes), func(n *node) error {
+	for _, err := range cluster.FanOut(nodes, len(nodes), func(n *node) error {
 		began := time.Now()
 		if err := n.readAndDiscard(control.ReadRequest{Job: id, Blob: j.layers[0], Range: ztoc.Range{End: j.size}}); err != nil {
 			return err
@@ -297,6 +299,11 @@ var injectedDelays = []struct {
 		j.slowRegistry()
 		j.start()
 		j.read()
+	}},
+	{"slow reads on the first node only", report.CauseOrigin, func(j *timedJob) {
+		j.slowRegistry()
+		j.start()
+		j.readOn(j.nodes[:1])
 	}},
 	{"slow reads behind an earlier download", report.CauseOrigin, func(j *timedJob) {
 		j.slowRegistry()

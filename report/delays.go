@@ -474,10 +474,12 @@ func slowLinkCause(node string) string {
 	return "node " + node + " received data slowly from all sources"
 }
 
+// noticeable is the share of a delay from which a node's wait is evidence for its cause.
+const noticeable = 0.1
+
 // waitedForOrigin reports whether a node's wait for the origin explains some seconds. The median node must have waited noticeably too,
 // because one node's wait may be due to its own link. That of the node behindLink is known to be.
 func (e explainer) waitedForOrigin(seconds float64, behindLink string, waitOf func(*visit) float64) bool {
-	const noticeable = 0.1
 	byNode := map[string]float64{}
 	for _, v := range e.witnesses() {
 		if wait := waitOf(v); wait > byNode[v.State.Host] && v.State.Host != behindLink {

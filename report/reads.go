@@ -76,7 +76,7 @@ func (e explainer) readSource() string {
 	return sourceUnknown
 }
 
-// mostFetchersFinishedEarly reports whether half of the nodes with a full share of the download got it before any read had to wait.
+// mostFetchersFinishedEarly reports whether half of the nodes with a full share of the download got it while reads had hardly waited.
 func (e explainer) mostFetchersFinishedEarly() bool {
 	largest := slices.MaxFunc(e.run, func(a, b *visit) int { return cmp.Compare(a.State.Bytes.Origin, b.State.Bytes.Origin) }).State.Bytes.Origin
 	var fetchers, early int
@@ -85,7 +85,7 @@ func (e explainer) mostFetchersFinishedEarly() bool {
 			continue
 		}
 		fetchers++
-		if v.originWaitOfReads() == 0 && v.Waits.Following == 0 {
+		if v.originWaitOfReads()+v.Waits.Following.Seconds() < noticeable*e.r.Reads.Seconds {
 			early++
 		}
 	}
