@@ -88,6 +88,9 @@ func (j *Job) placeScriptsContainer(body string) {
 			j.note("The batch script's container is assumed to be started on all nodes, by the script's steps.")
 		default:
 			j.Images[i].Nodes = 1
+			if j.Nodes > 1 {
+				j.note("The batch script's container is counted on its first node only, because the script itself starts no steps.")
+			}
 		}
 	}
 }
