@@ -373,6 +373,16 @@ func (s *Store) LeaveRoomForUsers() {
 	s.evictOnly(func(it item) bool { return !isRecentFile(it) }, withMargin(limit), math.MaxInt64)
 }
 
+// FreeOnShortDisk returns the free bytes on the disk of root's agent, and whether they are less than a quarter of it. With a configured
+// quota, the disk is never short.
+func (s *Store) FreeOnShortDisk() (free int64, isShort bool) {
+	if !s.followsDisk || s.sharesDisk {
+		return 0, false
+	}
+	size, free := s.diskSpace()
+	return free, free < size/4
+}
+
 // WouldFitOnEmptyDisk reports whether only other files keep the default quota below size.
 func (s *Store) WouldFitOnEmptyDisk(size int64) bool {
 	disk, _ := s.diskSpace()

@@ -119,7 +119,8 @@ func (a *app) usesHelperCommand() *cobra.Command {
 	}
 }
 
-// evictCommand evicts unused data from the calling user's cache. The agent runs it as that user, for a job that needs the disk.
+// evictCommand evicts unused data from the calling user's cache. The agent runs it as that user, for a job that needs the disk, or
+// with 0 bytes, to return the cache to its share of the disk.
 func (a *app) evictCommand() *cobra.Command {
 	return &cobra.Command{
 		Use: "evict BYTES", Hidden: true, Args: arguments(cobra.ExactArgs(1)),
@@ -128,7 +129,11 @@ func (a *app) evictCommand() *cobra.Command {
 			if err != nil {
 				return usage(err)
 			}
-			st.EvictUnused(bytes)
+			if bytes == 0 {
+				st.LeaveRoomFor(store.Image{})
+			} else {
+				st.EvictUnused(bytes)
+			}
 			return nil
 		}),
 	}

@@ -176,16 +176,59 @@ func TestUsersLeaveAQuarterOfTheDisk(t *testing.T) {
 	}
 }
 
-func TestUsersIdleCachesGiveWayToAJob(t *testing.T) {
-	t.Parallel()
-	admin := newHost(t, 0)
-	disk := admin.dir + "/var-tmp"
+// newVarTmp mounts a disk of 200 MiB for users' caches.
+func newVarTmp(t *testing.T, admin *host) (disk string) {
+	disk = admin.dir + "/var-tmp"
 	out, err := admin.sh("cd " + admin.dir + ` && truncate -s 200M disk && mkfs.ext4 -q disk && mkdir var-tmp && mount -o loop disk var-tmp &&
 		chmod 1777 var-tmp`)
 	if err != nil {
 		t.Fatal(out, err)
 	}
 	t.Cleanup(func() { _ = unix.Unmount(disk, unix.MNT_DETACH) })
+	return disk
+}
+
+// startAgentOn starts an agent for which disk is /var/tmp, and holds its cache. The tests' own files, which may be there, stay visible.
+func startAgentOn(t *testing.T, admin *host, disk string) *monitored {
+	admin.must("agent", "init", admin.dir+"/keys", "--hosts", "n1")
+	n := newMonitored(t, admin.dir+"/keys", 1, "--store-dir", "/var/tmp/agent")
+	n.agent.Path, n.agent.Args = "/usr/bin/unshare", append([]string{"unshare", "--mount", "sh", "-ec", `
+		own=$0/${1#/var/tmp/}; mkdir -p $own; mount --bind $1 $own; mount --rbind $0 /var/tmp; shift; exec "$@"`, disk, home}, n.agent.Args...)
+	n.start(t)
+	return n
+}
+
+func TestUsersCachesShrinkOnceOtherFilesFillTheDisk(t *testing.T) {
+	t.Parallel()
+	admin := newHost(t, 0)
+	disk := newVarTmp(t, admin)
+	for i := range 3 {
+		user := newHost(t, 61000+uint32(i))
+		user.store = fmt.Sprint(disk, "/muster-", user.user)
+		user.must("index", "create", made(t, fmt.Sprint("idle-cache", i), bigImage(byte(40+i))))
+	}
+	usedPercent := func() int {
+		out, _ := admin.sh("df --output=pcent " + disk + " | tr -dc 0-9")
+		used, _ := strconv.Atoi(out)
+		return used
+	}
+	noError(t, os.WriteFile(disk+"/other", make([]byte, 75<<20), 0o600))
+	if used := usedPercent(); used < 80 {
+		t.Fatalf("the disk is only %d %% full", used)
+	}
+	n := startAgentOn(t, admin, disk)
+	n.must("stage", made(t, "tiny-job", images.Image{Layers: []images.Blob{images.Layer(images.File("name", "tiny"))}}), "--job", "j")
+	n.must("unstage", "j")
+	eventually(t, "a quarter of the disk is free", func() bool { return usedPercent() <= 75 })
+	if layers, _ := admin.sh("find " + disk + " -path '*/blobs/*' -size +20M"); strings.TrimSpace(layers) == "" {
+		t.Error("no user's layer has stayed")
+	}
+}
+
+func TestUsersIdleCachesGiveWayToAJob(t *testing.T) {
+	t.Parallel()
+	admin := newHost(t, 0)
+	disk := newVarTmp(t, admin)
 	var users []*host
 	for i := range 5 { // the first pins its image, and the second has a layer open
 		user := newHost(t, 61000+uint32(i))
@@ -206,15 +249,9 @@ func TestUsersIdleCachesGiveWayToAJob(t *testing.T) {
 	defer open.Close()
 	noError(t, unix.Flock(int(open.Fd()), unix.LOCK_SH))
 
-	admin.must("agent", "init", admin.dir+"/keys", "--hosts", "n1")
-	n := newMonitored(t, admin.dir+"/keys", 1, "--store-dir", "/var/tmp/agent")
-	// For the agent, the disk is /var/tmp. The tests' own files, which may be there, stay visible.
-	n.agent.Path, n.agent.Args = "/usr/bin/unshare", append([]string{"unshare", "--mount", "sh", "-ec", `
-		own=$0/${1#/var/tmp/}; mkdir -p $own; mount --bind $1 $own; mount --rbind $0 /var/tmp; shift; exec "$@"`, disk, home}, n.agent.Args...)
-	n.start(t)
+	n := startAgentOn(t, admin, disk)
 	large := images.Image{Layers: []images.Blob{bigImage(50).Layers[1], bigImage(51).Layers[1]}}
 	n.must("stage", made(t, "idle-cache-job", large), "--job", "j", "--uid", "61009", "--ready", "complete")
-	n.must("unstage", "j")
 	var kept []bool
 	for _, user := range users {
 		kept = append(kept, len(layersOf(user)) > 0)
@@ -222,6 +259,7 @@ func TestUsersIdleCachesGiveWayToAJob(t *testing.T) {
 	if !kept[0] || !kept[1] || !slices.Contains(kept[2:], true) || !slices.Contains(kept[2:], false) {
 		t.Errorf("pinned, open and three idle caches have kept their layers: %v", kept)
 	}
+	n.must("unstage", "j")
 }
 
 // expectUnlinkedLayers checks that SIGKILL would leave no layer on a short disk, and that the containers still read their files.

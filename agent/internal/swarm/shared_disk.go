@@ -20,13 +20,14 @@ type diskShare struct {
 		Excess() int64
 		LeaveRoomForUsers()
 	}
+	users userShares
 	start sync.Once
 	wake  chan struct{}
 }
 
-// check shrinks the cache in the background, if it is too large.
+// check shrinks the cache and the users' caches in the background, if they are too large.
 func (d *diskShare) check() {
-	if d.cache.Excess() > 0 {
+	if d.cache.Excess() > 0 || d.users.mayBeExceeded(d.swarm) {
 		await.Poke(d.wake)
 		d.start.Do(func() { d.swarm.Go(d.run) })
 	}
@@ -56,6 +57,7 @@ func (d *diskShare) run() {
 		case <-again:
 		}
 		awaitsJob := d.shrink()
+		d.users.enforce(d.swarm)
 		if awaitsJob {
 			again = time.After(jobEndPoll)
 		}

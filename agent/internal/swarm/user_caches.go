@@ -7,6 +7,7 @@ import (
 	"io/fs"
 	"path/filepath"
 	"slices"
+	"sync/atomic"
 	"time"
 
 	"golang.org/x/sys/unix"
@@ -83,14 +84,52 @@ func (s *space) evictUserCaches(blobs []ztoc.BlobRef) {
 			return
 		}
 		most -= c.size
-		brief, stop := context.WithTimeout(ctx, userEvictionTimeout/3) // a stopped process may hold the cache's lock
-		err := sw.o.TrimUserCache(brief, c.dir, short)
-		stop()
-		if err != nil {
-			sw.Log.Warn("cannot evict from a user's cache", "dir", c.dir, "cause", err)
-			continue
-		}
-		sw.Log.Info("evicted from a user's cache for a job", "dir", c.dir, "bytes", short-shortage())
-		_ = sw.o.Store.Repair() // as in freeIdleSpace
+		sw.trimUserCache(ctx, c.dir, short)
 	}
+}
+
+// userShares returns users' caches to their shares of a disk that other files have filled since those users' last jobs.
+type userShares struct {
+	freeAfter atomic.Int64 // 1 + the free bytes after the last pass, or 0 if the disk has had room since
+}
+
+// mayBeExceeded reports whether the disk is short, and has lost a sixteenth of its free space since the last pass. So on a disk that is
+// always short, not every job measures the caches.
+func (u *userShares) mayBeExceeded(sw *Swarm) bool {
+	free, isShort := sw.o.Store.FreeOnShortDisk()
+	if !isShort || sw.o.TrimUserCache == nil {
+		u.freeAfter.Store(0)
+		return false
+	}
+	before := u.freeAfter.Load()
+	return before == 0 || free < before-1-before/16
+}
+
+// enforce trims the largest caches first, until a quarter of the disk is free.
+func (u *userShares) enforce(sw *Swarm) {
+	if !u.mayBeExceeded(sw) {
+		return
+	}
+	for _, c := range measureCaches(sw.o.Store.UserStores()) {
+		free, isShort := sw.o.Store.FreeOnShortDisk()
+		if !isShort || c.size <= free/64 || sw.ctx.Err() != nil { // any cache may keep that much
+			break
+		}
+		sw.trimUserCache(sw.ctx, c.dir, 0)
+	}
+	if free, isShort := sw.o.Store.FreeOnShortDisk(); isShort {
+		u.freeAfter.Store(1 + free)
+	}
+}
+
+// trimUserCache calls Options.TrimUserCache, and logs the result.
+func (sw *Swarm) trimUserCache(ctx context.Context, dir string, bytes int64) {
+	ctx, cancel := context.WithTimeout(ctx, userEvictionTimeout/3) // a stopped process may hold the cache's lock
+	defer cancel()
+	if err := sw.o.TrimUserCache(ctx, dir, bytes); err != nil {
+		sw.Log.Warn("cannot evict from a user's cache", "dir", dir, "cause", err)
+		return
+	}
+	sw.Log.Info("evicted unused data from a user's cache", "dir", dir)
+	_ = sw.o.Store.Repair() // as in freeIdleSpace
 }
