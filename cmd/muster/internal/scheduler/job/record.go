@@ -42,7 +42,20 @@ type Record struct {
 	Offline  bool   `json:"offline,omitempty"`  // the registry has not confirmed the image's version
 	// Pending is the readiness that the job has asked for, if the mounted image had not reached it when the prolog ended.
 	Pending      control.Ready `json:"pending,omitempty"`
-	PendingSince time.Time     `json:"pendingSince,omitzero"`
+	PendingSince time.Time     `json:"pendingSince,omitzero"` // when the prolog stopped waiting
+	// Unanswered is how long the prolog waited in vain for the agent, which therefore knows nothing of that wait.
+	Unanswered time.Duration `json:"unanswered,omitempty"`
+}
+
+// handoverTime is how long a scheduler may take to start a step after its prolog. After a longer gap, the job has done other work.
+const handoverTime = 3 * time.Second
+
+// WaitingSince returns since when a step that began at the given time continues a wait of which the agent does not know, or zero.
+func (r Record) WaitingSince(stepBegan time.Time) (none time.Time) {
+	if r.Unanswered == 0 || stepBegan.Sub(r.PendingSince) > handoverTime {
+		return none
+	}
+	return r.PendingSince.Add(-r.Unanswered)
 }
 
 // RecordVersion is the current format of a Record. Adding a field does not change it.

@@ -5,6 +5,7 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/muster-hpc/muster/cmd/muster/internal/scheduler/hook"
 	"github.com/muster-hpc/muster/cmd/muster/internal/scheduler/hook/hooktest"
@@ -28,5 +29,20 @@ func TestUnreadableRecordIsKept(t *testing.T) {
 				t.Errorf("%s of %q: kept %q, logged %q", name, text, kept, log)
 			}
 		}
+	}
+}
+
+func TestStepContinuesAWaitThatTheAgentMissed(t *testing.T) {
+	began := time.Unix(1000, 0)
+	ended := began.Add(10 * time.Second)
+	unanswered := Record{Unanswered: ended.Sub(began), PendingSince: ended}
+	if got := unanswered.WaitingSince(ended.Add(time.Second)); !got.Equal(began) {
+		t.Errorf("a step right after the prolog waits since %v, want %v", got, began)
+	}
+	if got := unanswered.WaitingSince(ended.Add(time.Minute)); !got.IsZero() {
+		t.Errorf("a step after other work waits since %v", got)
+	}
+	if got := (Record{PendingSince: ended}).WaitingSince(ended); !got.IsZero() {
+		t.Errorf("after a prolog that the agent has timed, a step waits since %v", got)
 	}
 }

@@ -71,6 +71,9 @@ func (r *Hooks) mountFor(ctx context.Context, p prolog) (v jobhooks.Verdict, o j
 	if o.Late && o.Mount != "" && j.Ready != o.Ready {
 		record.Pending, record.PendingSince = j.Ready, time.Now()
 	}
+	if o.Code == jobhooks.CodeNoAgent {
+		record.Unanswered, record.PendingSince = r.Age(), time.Now()
+	}
 	if v != jobhooks.Retry && v != jobhooks.Elsewhere { // steps retry transient failures
 		record.Error = message
 	}

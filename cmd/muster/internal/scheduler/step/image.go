@@ -165,6 +165,7 @@ func (r *Hooks) mountedImage(ctx context.Context, s *step, image string) (string
 	if tree == "" {
 		// Set s.listed before staging, so that the image is released even if staging fails.
 		s.listed = s.listed || releasesImage
+		s.waitingSince = record.WaitingSince(time.Now().Add(-r.Age()))
 		if tree, err = r.stageJobsVersion(ctx, s, j); err != nil {
 			return "", err
 		}

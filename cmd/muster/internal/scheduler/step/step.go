@@ -10,6 +10,7 @@ import (
 	"os/signal"
 	"path/filepath"
 	"slices"
+	"time"
 
 	"golang.org/x/sys/unix"
 
@@ -41,6 +42,8 @@ type step struct {
 	forShared    bool   // a shared directory is being staged, and not an image
 	over         bool   // the agent has refused an image because the job has ended
 	rootRevision string // under which the container's image is staged
+
+	waitingSince time.Time // for the image that is staged next, if its wait began in the prolog
 
 	record jobRecord
 }

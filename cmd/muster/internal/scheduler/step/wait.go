@@ -129,7 +129,8 @@ func (r *Hooks) stage(ctx context.Context, s *step, j jobhooks.Job, isRecorded b
 	defer cancel()
 	progress := r.progressOf(j)
 	stager := r.stager
-	stager.SharedDir, stager.Step, stager.Since = s.forShared, s.Number, time.Now()
+	stager.SharedDir, stager.Step, stager.Since = s.forShared, s.Number, cmp.Or(s.waitingSince, time.Now())
+	s.waitingSince = time.Time{}
 	var o jobhooks.Outcome
 	// If only some of a job's nodes gave up a tag's image, a later step could run two versions.
 	hasOneVersion := isRecorded || s.JobNodes == 1 || ref.Digest != "" || j.Revision != ""
