@@ -66,8 +66,8 @@ func (j *Job) whyNotShared() string {
 	case isolation != "" && j.Progress.Cached.Load() < j.Session.Plan.Size && !peersSufficed:
 		return isolation
 	case slow != "":
-		return fmt.Sprintf("node %s has downloaded more than its share of the image, because data came too slowly through node %s; "+
-			"if the image's source is slow, stage it beforehand, and otherwise ask the administrator to check that node", j.swarm.o.Name, slow)
+		return fmt.Sprintf("node %s has downloaded more than its share of the image, because data from node %s reached it too slowly; "+
+			"if the image's source is slow, stage it beforehand, and otherwise ask the administrator to check both nodes", j.swarm.o.Name, slow)
 	}
 	return ""
 }
