@@ -23,6 +23,8 @@ const (
 	namedGrace = time.Hour
 	// stepExitWait is how long a step waits for the processes of the previous one to exit.
 	stepExitWait = 2 * time.Second
+	// maxLeftByJobs limits the stages that schedulers' jobs leave on a node with room, because each keeps processes and memory.
+	maxLeftByJobs = 32
 )
 
 // neededRPC asks the node on which 'muster stage' was run whether the job with an ID is still needed there.
@@ -104,6 +106,21 @@ func (sw *Swarm) reclaimSlot(q resolve.Request) {
 	isOthers := func(j *Job) bool { return j.Request().UID != q.UID }
 	if q.UID != 0 && q.StagedOn == "" && sw.Job(q.ID()) == nil && len(slices.DeleteFunc(sw.Jobs(), isOthers)) >= maxPerUser {
 		sw.reclaim(slices.DeleteFunc(sw.yielding(q), isOthers), "job "+q.Job)
+	}
+}
+
+// leftByJobs lists the stages that only schedulers' jobs have asked for, the oldest first. Those jobs may still be running.
+func (sw *Swarm) leftByJobs() []*Job { return sw.yielding(resolve.Request{Job: prestageJob}) }
+
+// endForgotten ends the oldest stages of finished jobs, down to maxLeftByJobs.
+func (sw *Swarm) endForgotten() {
+	left := sw.leftByJobs()
+	excess := len(left) - maxLeftByJobs
+	for i := 0; excess > 0 && i < len(left) && sw.ctx.Err() == nil; i++ {
+		hasEnded := sw.reclaim(left[i:i+1], "a later stage")
+		if hasEnded {
+			excess--
+		}
 	}
 }
 

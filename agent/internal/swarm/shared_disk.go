@@ -25,9 +25,9 @@ type diskShare struct {
 	wake  chan struct{}
 }
 
-// check shrinks the cache and the users' caches in the background, if they are too large.
+// check shrinks the cache, the users' caches and the number of forgotten stages in the background, if they are too large.
 func (d *diskShare) check() {
-	if d.cache.Excess() > 0 || d.users.mayBeExceeded(d.swarm) {
+	if d.cache.Excess() > 0 || d.users.mayBeExceeded(d.swarm) || len(d.swarm.leftByJobs()) > maxLeftByJobs {
 		await.Poke(d.wake)
 		d.start.Do(func() { d.swarm.Go(d.run) })
 	}
@@ -56,6 +56,7 @@ func (d *diskShare) run() {
 		case <-d.wake:
 		case <-again:
 		}
+		d.swarm.endForgotten()
 		awaitsJob := d.shrink()
 		d.users.enforce(d.swarm)
 		if awaitsJob {

@@ -63,6 +63,25 @@ func TestStageLeavesASharedDiskWhenItsJobEnds(t *testing.T) {
 	}
 }
 
+func TestStagesOfFinishedJobsLevelOffOnADiskWithRoom(t *testing.T) {
+	t.Parallel()
+	s := newSite(t)
+	n := s.nodes[0]
+	n.o.JobRuns = func(_ context.Context, _ string, _ uint32, names []string) bool { return names[0] == "slurm-0" }
+	const jobs = 50
+	for i := range jobs {
+		s.request.Job, s.request.Within, s.request.Hosts = fmt.Sprint("run", i), fmt.Sprint("slurm-", i), nil
+		s.stage(t, user)
+	}
+	for began := time.Now(); len(n.Jobs()) > 40 && time.Since(began) < time.Minute; {
+		time.Sleep(10 * time.Millisecond)
+	}
+	isKept := func(i int) bool { return len(n.JobsOf(fmt.Sprint("run", i), int64(user.UID))) > 0 }
+	if len(n.Jobs()) > 40 || !isKept(0) || isKept(1) || !isKept(jobs-1) {
+		t.Errorf("%d stages are left; the running job's: %v, the oldest other: %v, the newest: %v", len(n.Jobs()), isKept(0), isKept(1), isKept(jobs-1))
+	}
+}
+
 func TestEpilogOutweighsASchedulerThatDoesNotRespond(t *testing.T) {
 	s := newSite(t)
 	n := s.nodes[0]
