@@ -415,7 +415,7 @@ func (s *Server) useWarm(f *os.File, err error) {
 		}
 		_ = f.Close()
 	}
-	wasEvicted := errors.Is(err, io.EOF) // the earlier file, while it was being copied
+	wasEvicted := errors.Is(err, io.EOF) || errors.Is(err, os.ErrNotExist) // the earlier file while it was being copied, or the new one
 	if err != nil && !errors.Is(err, errNotKept) && !wasEvicted {
 		s.log.Warn("cannot cache the startup data", "error", err)
 	}

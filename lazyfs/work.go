@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io"
 	"sync"
 	"time"
 
@@ -280,7 +281,9 @@ func (s *Server) loadWarm(u *unit) error {
 		s.unreserve(buf)
 		s.stats.warmBad.Add(1)
 		if s.logged.first("warm") {
-			s.log.Warn("cached startup data is corrupt or was evicted; reading the affected parts from the layers", "error", err)
+			if !errors.Is(err, io.EOF) { // eviction truncates it
+				s.log.Warn("cached startup data is corrupt; reading the affected parts from the layers", "error", err)
+			}
 			if s.cfg.DropWarm != nil {
 				s.cfg.DropWarm()
 			}
