@@ -62,12 +62,12 @@ func (n *Node) NoteDataError(c *Contacts, name string, err error) {
 }
 
 // noteAnswer records the outcome of an RPC. Reaching the controller proves nothing: a firewall between compute nodes may leave it open.
-func (n *Node) noteAnswer(ctx context.Context, c *Contacts, name string, err error) {
+func (n *Node) noteAnswer(c *Contacts, name string, err error) {
 	isController := n.Scheduler != nil && n.Scheduler(name)
 	switch {
 	case n.IsUnreachable(name, err):
 		c.unreachable.Store(&name)
-	case name != n.Name && !isController && ctx.Err() == nil:
+	case name != n.Name && !isController && err == nil: // a connection that was open before the firewall fails in other ways
 		c.reached.Store(true)
 	}
 }

@@ -85,7 +85,7 @@ func (n *Node) JoinPulls(ctx context.Context, c *Contacts, id string, keys []zto
 				n.Log.Info("cannot look up concurrent pulls", "host", h.Name, "cause", err)
 				unresponsive.Mark(h.Name, Unresponsive)
 			}
-			n.noteAnswer(ctx, c, h.Name, err)
+			n.noteAnswer(c, h.Name, err)
 			return answer
 		})
 		for key, list := range steps {
