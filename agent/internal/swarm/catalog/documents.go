@@ -6,7 +6,6 @@ import (
 	"sync"
 	"time"
 
-	"github.com/muster-hpc/muster/agent/internal/swarm/cluster"
 	"github.com/muster-hpc/muster/internal/await"
 	"github.com/muster-hpc/muster/peer"
 	"github.com/muster-hpc/muster/ztoc"
@@ -57,7 +56,7 @@ func (s *Search) earlierDocument(ctx context.Context, id string, key ztoc.Digest
 	pulls := s.earlierPulls(ctx, id, key)
 	giveUp.Reset(3 * n.Timeout) // a token, an index, a manifest and a configuration are fetched in turn
 	for _, p := range pulls {
-		if content, err := cluster.Ask(ctx, n, p.Node, awaitDocumentRPC, p.ID); err == nil {
+		if content, err := askEarlier(ctx, s, p.Node, awaitDocumentRPC, p.ID); err == nil {
 			return content
 		}
 	}

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"math/rand/v2"
 	"slices"
+	"sync"
 	"time"
 
 	"github.com/muster-hpc/muster/agent/image"
@@ -66,6 +67,25 @@ func (s *Search) Pause(originWait *stopwatch.Stopwatch) { s.paused = originWait 
 func (s *Search) askingPeers() (done func()) {
 	s.paused.Stop()
 	return s.paused.Start
+}
+
+// askEarlier waits for an earlier resolver's download. A long wait counts as one for the origin only if that node responds.
+func askEarlier[Q, A any](ctx context.Context, s *Search, h peer.Host, rpc peer.Question[Q, A], q Q) (A, error) {
+	n := s.c.Node
+	var watcher sync.WaitGroup
+	defer watcher.Wait()
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	watcher.Go(func() {
+		if await.Sleep(ctx, n.Timeout/10) != nil {
+			return
+		}
+		defer s.askingPeers()()
+		if !n.Responds(ctx, h, n.Timeout) {
+			<-ctx.Done()
+		}
+	})
+	return cluster.Ask(ctx, n, h, rpc, q)
 }
 
 // earlierPulls enters a download in the pull directory, and returns those that began before it.

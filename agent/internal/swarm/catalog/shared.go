@@ -82,11 +82,11 @@ func (s *Search) fromEarlier(ctx context.Context, d *download, pulls []cluster.P
 			continue
 		}
 		q.Pull = p.ID
-		token, err := cluster.Ask(ctx, n, p.Node, awaitBlobRPC, q)
+		token, err := askEarlier(ctx, s, p.Node, awaitBlobRPC, q)
 		if errors.Is(err, peer.ErrDenied) && q.Proof != nil && q.Samples == nil {
 			q.Samples, err = s.c.proveAccess(ctx, d.image, d.secret)
 			if err == nil {
-				token, err = cluster.Ask(ctx, n, p.Node, awaitBlobRPC, q)
+				token, err = askEarlier(ctx, s, p.Node, awaitBlobRPC, q)
 			}
 		}
 		if err == nil {
