@@ -114,10 +114,13 @@ func (r *scriptReader) convert(at place, ref, file string) {
 
 // copy follows an image file through cp, mv, ln, rsync or sbcast. It ignores other files.
 func (r *scriptReader) copy(at place, program string, args []string) {
-	files := slices.DeleteFunc(slices.Clone(args), func(arg string) bool { return strings.HasPrefix(arg, "-") })
+	files := copyOperands(program, args)
 	for _, from := range files[:max(0, len(files)-1)] {
 		if !origin.HasImageExtension(from) {
 			continue
+		}
+		if strings.ContainsAny(from, "*?[") {
+			r.job.note(fmt.Sprintf("Line %d: files that a pattern names are not followed, so their copies are not counted.", at.line))
 		}
 		to, s := files[len(files)-1], r.trace(r.file(at, from))
 		if !origin.HasImageExtension(to) {
@@ -135,6 +138,28 @@ func (r *scriptReader) copy(at place, program string, args []string) {
 		}
 		r.write(at, to, s)
 	}
+}
+
+// copyOperands returns the sources of a copy, followed by its destination.
+func copyOperands(program string, args []string) (files []string) {
+	takesDirectory := program != "rsync" && program != "sbcast" // their -t means something else
+	var directory []string
+	for i := 0; i < len(args); i++ {
+		arg := args[i]
+		value, hasValue := strings.CutPrefix(arg, "--target-directory=")
+		endsInT := strings.HasPrefix(arg, "-") && !strings.HasPrefix(arg, "--") && strings.HasSuffix(arg, "t")
+		precedesValue := endsInT || arg == "--target-directory"
+		switch {
+		case hasValue:
+			directory = []string{value}
+		case takesDirectory && precedesValue && i+1 < len(args):
+			i++
+			directory = []string{args[i]}
+		case !strings.HasPrefix(arg, "-"):
+			files = append(files, arg)
+		}
+	}
+	return append(files, directory...)
 }
 
 // use counts an image that a command starts, and returns its entry.
