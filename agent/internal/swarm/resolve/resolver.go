@@ -193,7 +193,8 @@ func (r *Resolver) resolve(ctx context.Context, q Request, originWait *stopwatch
 		return res, err
 	}
 	res.notLazy, res.offline, res.token, res.confirmed = found.Whole, found.Offline, search.Token(), search.Confirmed()
-	if !q.ForCopy { // a pull needs all layers anyway
+	// A pull needs all layers anyway, and nobody waits for cached ones.
+	if !q.ForCopy && found.Fallback != "" && len(r.missingLayers(found.Image)) > 0 {
 		res.fallback = found.Fallback
 	}
 	if q.Delegation != "" {
