@@ -318,6 +318,11 @@ var injectedDelays = []struct {
 		j.start()
 		j.read()
 	}},
+	{"slow reads on the one node behind a slow link", report.CauseLink, func(j *timedJob) {
+		j.slowLinks(j.nodes[2])
+		j.start()
+		j.readOn(j.nodes[2:3])
+	}},
 	{"prefetch", "", func(j *timedJob) {
 		j.slowRegistry()
 		j.prefetch(150 * time.Second)

@@ -475,7 +475,7 @@ func slowLinkCause(node string) string {
 }
 
 // noticeable is the share of a delay from which a node's wait is evidence for its cause.
-const noticeable = 0.1
+const noticeable = 0.25
 
 // waitedForOrigin reports whether a node's wait for the origin explains some seconds. The median node must have waited noticeably too,
 // because one node's wait may be due to its own link. That of the node behindLink is known to be.

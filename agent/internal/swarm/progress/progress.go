@@ -163,20 +163,20 @@ func (t *Tracker) Done() bool {
 	return t.state.Done()
 }
 
-// Waits returns the time spent waiting for reads and for the registry since the job became ready. Until a read has had to wait, it has
-// only the download's wait for the registry, which may delay other nodes' reads.
+// Waits returns the time spent waiting for reads and for the registry since the job became ready. A node whose programs have not
+// waited has the figures of its download too, with which reports compare those of other nodes.
 func (t *Tracker) Waits() control.Waits {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	var w control.Waits
-	if t.waits.reads > 0 || t.state.Phase == control.PhaseDone {
-		w.Origin, w.Following = t.RegistryBusy.Elapsed()-t.busyUntilReady, t.Following.Elapsed()-t.followedUntilReady
+	if t.waits.reads == 0 && t.state.Phase != control.PhaseDone {
+		return control.Waits{}
 	}
-	if t.waits.reads > 0 {
-		w.Reads, w.Work = t.waits.reads, t.networkWork()
-		w.Work.Write = t.waits.writes
+	work := t.networkWork()
+	work.Write = t.waits.writes
+	return control.Waits{
+		Reads: t.waits.reads, Origin: t.RegistryBusy.Elapsed() - t.busyUntilReady,
+		Following: t.Following.Elapsed() - t.followedUntilReady, Work: work,
 	}
-	return w
 }
 
 func (t *Tracker) networkWork() control.Work {
