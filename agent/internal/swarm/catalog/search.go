@@ -77,12 +77,12 @@ func askEarlier[Q, A any](ctx context.Context, s *Search, h peer.Host, rpc peer.
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	watcher.Go(func() {
-		if await.Sleep(ctx, n.Timeout/10) != nil {
-			return
-		}
-		defer s.askingPeers()()
-		if !n.Responds(ctx, h, n.Timeout) {
-			<-ctx.Done()
+		for pause := n.Timeout / 10; await.Sleep(ctx, pause) == nil; pause = n.Timeout / 2 {
+			resume := s.askingPeers()
+			if !n.Responds(ctx, h, n.Timeout) {
+				<-ctx.Done()
+			}
+			resume()
 		}
 	})
 	return cluster.Ask(ctx, n, h, rpc, q)

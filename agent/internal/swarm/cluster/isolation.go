@@ -64,10 +64,12 @@ func (n *Node) NoteDataError(c *Contacts, name string, err error) {
 // noteAnswer records the outcome of an RPC. Reaching the controller proves nothing: a firewall between compute nodes may leave it open.
 func (n *Node) noteAnswer(c *Contacts, name string, err error) {
 	isController := n.Scheduler != nil && n.Scheduler(name)
+	// A connection that was open before a firewall can fail in any way, so only these errors count as answers.
+	hasAnswered := err == nil || errors.Is(err, peer.ErrUnknown) || errors.Is(err, peer.ErrDenied) || errors.Is(err, peer.ErrBusy)
 	switch {
 	case n.IsUnreachable(name, err):
 		c.unreachable.Store(&name)
-	case name != n.Name && !isController && err == nil: // a connection that was open before the firewall fails in other ways
+	case name != n.Name && !isController && hasAnswered:
 		c.reached.Store(true)
 	}
 }
