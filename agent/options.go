@@ -69,7 +69,7 @@ type Options struct {
 	// MayStageOn, if not nil, can refuse an ordinary user's request to stage an image on other nodes.
 	MayStageOn func(ctx context.Context, uid uint32, nodes []string) error
 	// TrimUserCache, if not nil, tries to evict that many unused bytes from a user's cache on the store's disk. It is called when a job
-	// would not fit otherwise. With 0 bytes, it evicts what the user's next start would evict to leave room on the disk.
+	// would not fit otherwise. With 0 bytes, it trims the cache to its share of the disk, whatever quota its user has set.
 	TrimUserCache func(ctx context.Context, dir string, bytes int64) error
 	// OwnerCredentials, if not nil, returns a user's credentials for an image of a job that the previous agent left without any.
 	OwnerCredentials func(ctx context.Context, job, image string, uid, gid uint32) map[string]string

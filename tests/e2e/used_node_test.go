@@ -191,7 +191,7 @@ func newVarTmp(t *testing.T, admin *host) (disk string) {
 // startAgentOn starts an agent for which disk is /var/tmp, and holds its cache. The tests' own files, which may be there, stay visible.
 func startAgentOn(t *testing.T, admin *host, disk string) *monitored {
 	admin.must("agent", "init", admin.dir+"/keys", "--hosts", "n1")
-	n := newMonitored(t, admin.dir+"/keys", 1, "--store-dir", "/var/tmp/agent")
+	n := newMonitored(t, admin.dir+"/keys", 1, "--store-dir", "/var/tmp/agent", "--log-level", "info")
 	n.agent.Path, n.agent.Args = "/usr/bin/unshare", append([]string{"unshare", "--mount", "sh", "-ec", `
 		own=$0/${1#/var/tmp/}; mkdir -p $own; mount --bind $1 $own; mount --rbind $0 /var/tmp; shift; exec "$@"`, disk, home}, n.agent.Args...)
 	n.start(t)
@@ -249,17 +249,25 @@ func TestUsersIdleCachesGiveWayToAJob(t *testing.T) {
 	defer open.Close()
 	noError(t, unix.Flock(int(open.Fd()), unix.LOCK_SH))
 
+	large := made(t, "idle-cache-job", images.Image{Layers: []images.Blob{bigImage(50).Layers[1], bigImage(51).Layers[1]}})
 	n := startAgentOn(t, admin, disk)
-	large := images.Image{Layers: []images.Blob{bigImage(50).Layers[1], bigImage(51).Layers[1]}}
-	n.must("stage", made(t, "idle-cache-job", large), "--job", "j", "--uid", "61009", "--ready", "complete")
+	n.must("stage", large, "--job", "j", "--uid", "61009", "--ready", "complete")
 	var kept []bool
 	for _, user := range users {
 		kept = append(kept, len(layersOf(user)) > 0)
 	}
-	if !kept[0] || !kept[1] || !slices.Contains(kept[2:], true) || !slices.Contains(kept[2:], false) {
+	if !kept[0] || !kept[1] || !slices.Contains(kept[2:], false) {
 		t.Errorf("pinned, open and three idle caches have kept their layers: %v", kept)
 	}
 	n.must("unstage", "j")
+	n.stop()
+	// The disk is short now, so the agent may have trimmed the others since, for the quarter.
+	gaveWay := func(user *host) bool {
+		return strings.Contains(fmt.Sprint(n.agent.Stderr), fmt.Sprintf(`muster-%d","forJob":true`, user.user))
+	}
+	if idle := []bool{gaveWay(users[2]), gaveWay(users[3]), gaveWay(users[4])}; !slices.Contains(idle, true) || !slices.Contains(idle, false) {
+		t.Errorf("the idle caches were evicted for the job: %v", idle)
+	}
 }
 
 // expectUnlinkedLayers checks that SIGKILL would leave no layer on a short disk, and that the containers still read their files.

@@ -17,7 +17,8 @@ import (
 
 const (
 	userEvictionTimeout = 30 * time.Second // for each job
-	maxMeasuredFiles    = 50_000           // in all caches, unless there are very many
+	sharesPassTTL       = 10 * time.Minute
+	maxMeasuredFiles    = 50_000 // in all caches, unless there are very many
 )
 
 // A userCache is a user's own cache on the agent's disk.
@@ -90,19 +91,22 @@ func (s *space) evictUserCaches(blobs []ztoc.BlobRef) {
 
 // userShares returns users' caches to their shares of a disk that other files have filled since those users' last jobs.
 type userShares struct {
-	freeAfter atomic.Int64 // 1 + the free bytes after the last pass, or 0 if the disk has had room since
+	last atomic.Pointer[sharesPass]
 }
 
-// mayBeExceeded reports whether the disk is short, and has lost a sixteenth of its free space since the last pass. So on a disk that is
-// always short, not every job measures the caches.
+// A sharesPass is the state of the disk after the caches were trimmed.
+type sharesPass struct {
+	at   time.Time
+	free int64
+}
+
+// mayBeExceeded reports whether the disk is short, unless it has hardly filled since a recent pass. So on a disk that is always short,
+// not every job measures the caches.
 func (u *userShares) mayBeExceeded(sw *Swarm) bool {
 	free, isShort := sw.o.Store.FreeOnShortDisk()
-	if !isShort || sw.o.TrimUserCache == nil {
-		u.freeAfter.Store(0)
-		return false
-	}
-	before := u.freeAfter.Load()
-	return before == 0 || free < before-1-before/16
+	last := u.last.Load()
+	isUnchanged := last != nil && time.Since(last.at) < sharesPassTTL && free >= last.free-last.free/16
+	return isShort && sw.o.TrimUserCache != nil && !isUnchanged
 }
 
 // enforce trims the largest caches first, until a quarter of the disk is free.
@@ -118,7 +122,7 @@ func (u *userShares) enforce(sw *Swarm) {
 		sw.trimUserCache(sw.ctx, c.dir, 0)
 	}
 	if free, isShort := sw.o.Store.FreeOnShortDisk(); isShort {
-		u.freeAfter.Store(1 + free)
+		u.last.Store(&sharesPass{time.Now(), free})
 	}
 }
 
@@ -130,6 +134,6 @@ func (sw *Swarm) trimUserCache(ctx context.Context, dir string, bytes int64) {
 		sw.Log.Warn("cannot evict from a user's cache", "dir", dir, "cause", err)
 		return
 	}
-	sw.Log.Info("evicted unused data from a user's cache", "dir", dir)
+	sw.Log.Info("evicted unused data from a user's cache", "dir", dir, "forJob", bytes > 0)
 	_ = sw.o.Store.Repair() // as in freeIdleSpace
 }
