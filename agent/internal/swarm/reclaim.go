@@ -109,8 +109,10 @@ func (sw *Swarm) reclaimSlot(q resolve.Request) {
 	}
 }
 
-// leftByJobs lists the stages that only schedulers' jobs have asked for, the oldest first. Those jobs may still be running.
-func (sw *Swarm) leftByJobs() []*Job { return sw.yielding(resolve.Request{Job: prestageJob}) }
+// leftByJobs lists the stages that only schedulers' jobs have asked for, the oldest first. It omits jobs that are known to be running.
+func (sw *Swarm) leftByJobs() []*Job {
+	return slices.DeleteFunc(sw.yielding(resolve.Request{Job: prestageJob}), func(j *Job) bool { return sw.isRunning(j.Request().Within, j.Request().UID) })
+}
 
 // endForgotten ends the oldest stages of finished jobs, down to maxLeftByJobs.
 func (sw *Swarm) endForgotten() {

@@ -56,9 +56,9 @@ func (d *diskShare) run() {
 		case <-d.wake:
 		case <-again:
 		}
-		d.swarm.endForgotten()
 		awaitsJob := d.shrink()
 		d.users.enforce(d.swarm)
+		d.swarm.endForgotten()
 		if awaitsJob {
 			again = time.After(jobEndPoll)
 		}
