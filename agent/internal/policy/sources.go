@@ -81,6 +81,8 @@ func IsWorthOffering(present, size int64) bool { return present > 0 && present >
 type Outside struct {
 	Rate  Rate
 	Avoid bool // it has failed or refused recently
+	// Listed marks a pull whose node is announced as a holder. It comes after the holders, in case that node has evicted the layer since.
+	Listed bool
 }
 
 // Sources lists where to get a range of a layer that belongs to a tree, best first.
@@ -146,14 +148,18 @@ func (l Layer) outside(now time.Time, need Need) (fast, slow []Choice) {
 	if l.Suspect {
 		return nil, append(fast, slow...)
 	}
-	var pulls []Choice
+	var pulls, listed []Choice
 	for i, p := range l.Pulls {
-		if !p.Avoid && !p.Rate.Below(now, need.OfPull()) {
+		switch {
+		case p.Avoid || p.Rate.Below(now, need.OfPull()):
+		case p.Listed && l.Position >= crowd:
+			listed = append(listed, Choice{Kind: Pull, Index: i})
+		default:
 			pulls = append(pulls, Choice{Kind: Pull, Index: i})
 		}
 	}
 	if l.Position >= crowd {
-		return append(pulls, fast...), slow
+		return slices.Concat(pulls, fast, listed), slow
 	}
 	return append(fast, pulls...), slow
 }

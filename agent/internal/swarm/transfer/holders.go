@@ -70,14 +70,18 @@ func (t *router) pullState(p cluster.Pull, o outside) policy.Outside {
 	switch {
 	case p.Node.Name == t.node.Name:
 		return policy.Outside{}
-	case slices.Contains(o.holders.Complete, p.Node):
-		// This peer already has the whole layer, so read from the peer only through router.holder. That method measures a more realistic
-		// transfer rate, which includes the peer's throttling of background work.
-		return policy.Outside{Avoid: true}
 	case t.client.Health.Is(p.Node.Name, cluster.Quarantined):
 		return policy.Outside{Avoid: true}
 	}
-	return t.state(pullRoute(p, o.need))
+	state := t.state(pullRoute(p, o.need))
+	if slices.Contains(o.holders.Complete, p.Node) {
+		// If the peer does have the whole layer, router.holder measures a more realistic transfer rate, which includes the peer's
+		// throttling of background work. Its pull must not bypass that.
+		holder := t.holderState(p.Node, o.need)
+		state.Listed = true
+		state.Avoid = state.Avoid || holder.Avoid || holder.Rate.Below(time.Now(), o.need.OfHolder())
+	}
+	return state
 }
 
 // holder returns a source that reads from the cache of peer h. If h denies a read, the source gets an access token and retries. The two
