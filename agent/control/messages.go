@@ -223,6 +223,8 @@ type UnstageRequest struct {
 	// Over says that the scheduler has ended the job. If this request cancels a prefetch, callers that are still waiting for the image get
 	// an error. Otherwise, peers can no longer restart the job on this node. The field is honored only for administrators.
 	Over bool `json:"over,omitempty"`
+	// Within names the scheduler's job in which the caller runs. What it and another running job have both staged stays for that one.
+	Within string `json:"within,omitempty"`
 }
 
 // An UnstageReply says what was taken away.
@@ -235,6 +237,7 @@ type UnstagedHost struct {
 	Host  string `json:"host"`
 	Busy  bool   `json:"busy,omitempty"` // something inside was still in use: detached, ends with its last user
 	Error string `json:"error,omitempty"`
+	Kept  bool   `json:"kept,omitempty"` // for another running job; see UnstageRequest.Within
 }
 
 // A StatusRequest asks what the agent does. Callers see their own jobs, root sees all.

@@ -133,12 +133,15 @@ func (a *app) unstageCommand() *cobra.Command {
 			if err != nil {
 				return err
 			}
-			r, err := a.control.Unstage(cmd.Context(), control.UnstageRequest{Job: args[0], Hosts: list, Here: here})
+			r, err := a.control.Unstage(cmd.Context(), control.UnstageRequest{Job: args[0], Hosts: list, Here: here, Within: launch.Current().Job})
 			if err != nil {
 				return a.withoutHint(err)
 			}
 			err = a.result(r, func(io.Writer) {
 				for _, h := range r.Hosts {
+					if h.Kept && !a.quiet {
+						fmt.Fprintf(a.err, "muster: %s stays staged, because another running job has staged it too\n", args[0])
+					}
 					if h.Busy && !a.quiet {
 						fmt.Fprintf(a.err, "muster: the mount on %s was busy and has been detached; open files work a little longer\n", h.Host)
 					}

@@ -131,16 +131,17 @@ func (j *Job) isNeededHere() bool {
 	if j.request.getOwner() == ownedByUser && (sw.isRunning(q.Job, q.UID) || sw.isRunning(q.Within, q.UID)) {
 		return true
 	}
-	isRunningSibling := func(name string) bool {
-		if name == q.Within {
-			return false
-		}
-		return sw.isRunning(name, q.UID) || procuse.Any(j.ctx, procuse.Query{UID: q.UID, Job: name})
-	}
+	isRunningSibling := func(name string) bool { return name != q.Within && j.runsHere(name) }
 	if slices.ContainsFunc(j.request.askingJobs(), isRunningSibling) {
 		return true
 	}
 	return j.waiters.Load() > 0 || j.request.hasLiveCaller() || procuse.Any(j.ctx, procuse.Query{UID: q.UID, Job: q.Within, Mounts: j.Consumer.Mounts()})
+}
+
+// runsHere reports whether a scheduler's job of the same user has begun on this node or has a process there.
+func (j *Job) runsHere(name string) bool {
+	uid := j.Request().UID
+	return j.swarm.isRunning(name, uid) || procuse.Any(j.ctx, procuse.Query{UID: uid, Job: name})
 }
 
 // isRunning reports whether a scheduler's hooks have begun a job on this node, and not ended it.

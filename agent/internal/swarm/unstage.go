@@ -55,6 +55,10 @@ func (sw *Swarm) Unstage(ctx context.Context, c control.Caller, q control.Unstag
 	if !idle && len(jobs) == 0 && len(hosts) == 0 {
 		return r, control.Errorf(control.CodeNotFound, "job %s: not staged on node %s by this user", q.Job, sw.o.Name)
 	}
+	isKept := leaveToOthers(jobs, q.Within)
+	if isKept {
+		return control.UnstageReply{Hosts: []control.UnstagedHost{{Host: sw.o.Name, Kept: true}}}, nil
+	}
 	sw.Log.Audit("unstage", "job", q.Job, "caller", c.String())
 	if !q.Here {
 		sw.markUnstaged(jobs)
@@ -79,6 +83,18 @@ func (sw *Swarm) Unstage(ctx context.Context, c control.Caller, q control.Unstag
 	r.Hosts = append(r.Hosts, sw.unstageAt(ctx, hosts, u, unstageRPC.Timeout)...)
 	slices.SortStableFunc(r.Hosts[1:], func(x, y control.UnstagedHost) int { return cmp.Compare(x.Host, y.Host) })
 	return r, nil
+}
+
+// leaveToOthers withdraws a scheduler's job from the stages that it has asked for, and reports whether another that has is still running.
+// The tasks of an array get the same stage.
+func leaveToOthers(jobs []*Job, within string) (isNeeded bool) {
+	for _, j := range jobs {
+		hadAsked := j.request.withdraw(within)
+		if hadAsked && !isNeeded {
+			isNeeded = slices.ContainsFunc(j.request.askingJobs(), j.runsHere) || j.isBetweenSteps()
+		}
+	}
+	return isNeeded
 }
 
 // markUnstaged keeps a waiting call of Stage from starting jobs again, as it does after an agent's restart.
