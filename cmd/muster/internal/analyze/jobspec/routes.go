@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"os"
 	"path"
+	"regexp"
 	"slices"
 	"strings"
 
@@ -140,21 +141,23 @@ func (r *scriptReader) copy(at place, program string, args []string) {
 	}
 }
 
+// targetDirectory matches that option of cp, mv and ln, and captures its value if that is in the same word.
+var targetDirectory = regexp.MustCompile(`^(?:--target-directory=?|-[a-zA-Z]*?t)(.*)$`)
+
 // copyOperands returns the sources of a copy, followed by its destination.
 func copyOperands(program string, args []string) (files []string) {
 	takesDirectory := program != "rsync" && program != "sbcast" // their -t means something else
 	var directory []string
 	for i := 0; i < len(args); i++ {
 		arg := args[i]
-		value, hasValue := strings.CutPrefix(arg, "--target-directory=")
-		endsInT := strings.HasPrefix(arg, "-") && !strings.HasPrefix(arg, "--") && strings.HasSuffix(arg, "t")
-		precedesValue := endsInT || arg == "--target-directory"
+		target := targetDirectory.FindStringSubmatch(arg)
+		namesDirectory := takesDirectory && target != nil
 		switch {
-		case hasValue:
-			directory = []string{value}
-		case takesDirectory && precedesValue && i+1 < len(args):
+		case namesDirectory && target[1] != "":
+			directory = target[1:]
+		case namesDirectory && i+1 < len(args):
 			i++
-			directory = []string{args[i]}
+			directory = args[i : i+1]
 		case !strings.HasPrefix(arg, "-"):
 			files = append(files, arg)
 		}

@@ -29,6 +29,7 @@ var routeExamples = []struct{ script, want, note string }{
 	{"nvidia-docker run --rm a x\ndocker ps", "a 1", ""},
 	{"srun cp -pt /tmp a.sif\nsrun apptainer run /tmp/a.sif", "a.sif 0 file whole", ""},
 	{"srun cp --target-directory=/tmp a.sif\nsrun apptainer run /tmp/a.sif", "a.sif 0 file whole", ""},
+	{"srun cp -t/mnt a.sif\nsrun apptainer run /mnt/a.sif", "a.sif 0 file whole", ""},
 	{"srun rsync -t a.sif /tmp\nsrun apptainer run /tmp/a.sif", "a.sif 0 file whole", ""},
 	{"srun cp /project/*.sif /tmp\nsrun apptainer run /tmp/a.sif", "/tmp/a.sif 0 file", "a pattern"},
 	{"sbcast -f a.sif /tmp/b.sif\nsrun apptainer run /tmp/b.sif", "a.sif 0 file whole", ""},
