@@ -51,6 +51,11 @@ func (e explainer) readSource() string {
 		hosts[i].Work = v.Waits.Work
 	}
 	behindLink := slowLink(hosts, r.Reads.Seconds)
+	for i, v := range e.run {
+		if v.Waits.Reads == 0 { // its download shows a link's usual rate, but not what delayed the reads
+			hosts[i].Work = control.Work{}
+		}
+	}
 	writer := slices.MaxFunc(e.run, func(a, b *visit) int { return cmp.Compare(a.Waits.Work.Write, b.Waits.Work.Write) })
 	isOriginFast := e.mostFetchersFinishedEarly()
 	switch {
