@@ -104,6 +104,9 @@ type sharesPass struct {
 // not every job measures the caches.
 func (u *userShares) mayBeExceeded(sw *Swarm) bool {
 	free, isShort := sw.o.Store.FreeOnShortDisk()
+	if !isShort {
+		u.last.Store(nil)
+	}
 	last := u.last.Load()
 	isUnchanged := last != nil && time.Since(last.at) < sharesPassTTL && free >= last.free-last.free/16
 	return isShort && sw.o.TrimUserCache != nil && !isUnchanged
