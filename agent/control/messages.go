@@ -223,7 +223,7 @@ type UnstageRequest struct {
 	// Over says that the scheduler has ended the job. If this request cancels a prefetch, callers that are still waiting for the image get
 	// an error. Otherwise, peers can no longer restart the job on this node. The field is honored only for administrators.
 	Over bool `json:"over,omitempty"`
-	// Within names the scheduler's job in which the caller runs. What it and another running job have both staged stays for that one.
+	// Within names the scheduler's job in which the caller runs. What another running job has staged too stays for that one.
 	Within string `json:"within,omitempty"`
 }
 

@@ -109,16 +109,14 @@ func (r *request) askingJobs() []string {
 	return slices.Clone(r.within)
 }
 
-// withdraw removes a name from askingJobs, and reports whether it was there.
-func (r *request) withdraw(name string) (hadAsked bool) {
+// withdraw removes a name from askingJobs.
+func (r *request) withdraw(name string) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	hadAsked = slices.Contains(r.within, name)
 	r.within = slices.DeleteFunc(r.within, func(other string) bool { return other == name })
-	if hadAsked && len(r.within) > 0 {
+	if len(r.within) > 0 {
 		r.current.Within = r.within[len(r.within)-1]
 	}
-	return hadAsked
 }
 
 // wasAskedOutsideJobs reports whether that has happened within namedGrace.

@@ -93,7 +93,8 @@ func TestUnstageLeavesAStageToAnotherRunningJob(t *testing.T) {
 		"it has ended":              {[]string{"slurm-1"}, false, false},
 		"it has unstaged too":       {[]string{"slurm-2", "slurm-1"}, true, false},
 		"from outside jobs":         {[]string{""}, true, false},
-		"from a job that cleans up": {[]string{"slurm-3"}, true, false},
+		"twice from one job":        {[]string{"slurm-1", "slurm-1"}, true, true},
+		"from a job that cleans up": {[]string{"slurm-3"}, false, false},
 	} {
 		s := newSite(t)
 		n := s.nodes[0]

@@ -55,7 +55,7 @@ func (sw *Swarm) Unstage(ctx context.Context, c control.Caller, q control.Unstag
 	if !idle && len(jobs) == 0 && len(hosts) == 0 {
 		return r, control.Errorf(control.CodeNotFound, "job %s: not staged on node %s by this user", q.Job, sw.o.Name)
 	}
-	isKept := leaveToOthers(jobs, q.Within)
+	isKept := leaveToOthers(ctx, jobs, q.Within)
 	if isKept {
 		return control.UnstageReply{Hosts: []control.UnstagedHost{{Host: sw.o.Name, Kept: true}}}, nil
 	}
@@ -85,16 +85,31 @@ func (sw *Swarm) Unstage(ctx context.Context, c control.Caller, q control.Unstag
 	return r, nil
 }
 
-// leaveToOthers withdraws a scheduler's job from the stages that it has asked for, and reports whether another that has is still running.
-// The tasks of an array get the same stage.
-func leaveToOthers(jobs []*Job, within string) (isNeeded bool) {
+// leaveToOthers withdraws a scheduler's job from some stages, and reports whether another running job has asked for one of them. The
+// tasks of an array get the same stage.
+func leaveToOthers(ctx context.Context, jobs []*Job, within string) (isNeeded bool) {
+	if within == "" {
+		return false
+	}
 	for _, j := range jobs {
-		hadAsked := j.request.withdraw(within)
-		if hadAsked && !isNeeded {
-			isNeeded = slices.ContainsFunc(j.request.askingJobs(), j.runsHere) || j.isBetweenSteps()
+		j.request.withdraw(within)
+	}
+	return slices.ContainsFunc(jobs, func(j *Job) bool { return j.isAskedForByRunningJob(ctx) })
+}
+
+// isAskedForByRunningJob is also true if a request arrives during the check, or ctx ends.
+func (j *Job) isAskedForByRunningJob(ctx context.Context) bool {
+	asked := j.request.lastAsked()
+	for _, name := range slices.Backward(j.request.askingJobs()) { // the newest are the most likely to be running
+		mayRun := !j.swarm.ends.has(name, endReleased)
+		if ctx.Err() != nil {
+			return true
+		}
+		if mayRun && j.runsHere(name) {
+			return true
 		}
 	}
-	return isNeeded
+	return j.isBetweenSteps() || !j.request.lastAsked().Equal(asked)
 }
 
 // markUnstaged keeps a waiting call of Stage from starting jobs again, as it does after an agent's restart.
