@@ -376,6 +376,40 @@ func TestWaitingAgreesWithAStopwatch(t *testing.T) {
 	}
 }
 
+// Without an index, a node makes many requests at once, and may be ready before its streams from peers have ended.
+func TestSlowLinksAreNamedWithoutAnIndex(t *testing.T) {
+	for name, c := range map[string]struct {
+		slow []int
+		want string
+	}{
+		"all":   {[]int{0, 1, 2, 3}, "as slowly from each other"},
+		"first": {[]int{0}, "node n1 received data slowly"},
+		"third": {[]int{2}, "node n3 received data slowly"},
+	} {
+		runInVirtualTime(t, name, func(t *testing.T) {
+			j := newTimedJob(t, false)
+			for _, i := range c.slow {
+				j.slowLinks(j.nodes[i])
+			}
+			j.start()
+			stages, hosts := j.records(control.RecordsRequest{Job: timedJobName})
+			for _, h := range hosts {
+				for i, r := range h.Records {
+					h.Records[i].Work.Busy = 0 // as in expectReports
+					if max(r.Work.Origin, r.Work.Peer) > j.lost/4 {
+						t.Errorf("node %s has waited longer than the start's %v: %+v", h.Host, j.lost/4, r.Work)
+					}
+				}
+			}
+			r, err := report.Of(stages[0], hosts, 0)
+			j.must(err)
+			if len(r.Delays) != 1 || !strings.Contains(r.Delays[0].Cause, c.want) {
+				t.Errorf("the delays are %+v, want %q", r.Delays, c.want)
+			}
+		})
+	}
+}
+
 func (j *timedJob) reportOf(job string) *report.Report {
 	stages, hosts := j.records(control.RecordsRequest{Job: job})
 	r, err := report.Of(stages[0], hosts, 0)

@@ -385,10 +385,14 @@ func (e explainer) downloading(seconds float64) Delay {
 func (e explainer) bottleneck(seconds float64) (_ Delay, found bool) {
 	writer := slices.MaxFunc(e.run, func(a, b *visit) int { return cmp.Compare(a.Work.Write, b.Work.Write) })
 	behindLink := slowLink(e.r.Hosts, seconds)
-	switch fetcher := slowSoleFetcher(e.r.Hosts, seconds); {
+	fetcher, allLinks := slowSoleFetcher(e.r.Hosts, seconds), areLinksSlow(e.r.Hosts, seconds)
+	receivedSlowly := allLinks || fetcher != ""
+	switch {
 	case writer.Work.Write.Seconds() >= enough*seconds:
 		return Delay{Kind: CauseDisk, Cause: slowDiskCause(writer.State.Host), Remedy: remedies[CauseDisk]}, true
-	case areLinksSlow(e.r.Hosts, seconds):
+	case receivedSlowly && middle(e.r.Hosts).busy >= busyHost: // the links or the CPUs, but not the origin
+		return Delay{}, false
+	case allLinks:
 		return slowLinks(e.r), true
 	case fetcher != "":
 		return Delay{Kind: CauseLink, Cause: slowLinkCause(fetcher), Remedy: remedies[CauseLink]}, true
@@ -441,7 +445,7 @@ func areLinksSlow(hosts []Host, seconds float64) bool {
 func receivesSlowly(h Host, originRate, seconds float64) bool {
 	w := workOf(h)
 	hasLikeRates := originRate <= faster*w.pace && w.pace <= faster*originRate
-	return hasLikeRates && w.pace > 0 && h.Work.Peer.Seconds() >= enough*seconds && w.busy < busyHost
+	return hasLikeRates && w.pace > 0 && h.Work.Peer.Seconds() >= enough*seconds
 }
 
 // slowSoleFetcher returns the only node that has asked the origin if its own link explains that wait, and otherwise "".

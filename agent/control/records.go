@@ -44,7 +44,7 @@ type Record struct {
 	Agentless bool `json:"agentless,omitempty"`
 }
 
-// Work is what a host's time went into until it was as ready as asked: sums, since much happens at once.
+// Work is what a host's time went into until it was as ready as asked. The times overlap.
 type Work struct {
 	Write   time.Duration `json:"write"`   // writing into the store, the whole host
 	Written int64         `json:"written"` // bytes

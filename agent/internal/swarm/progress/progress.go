@@ -21,8 +21,8 @@ type Tracker struct {
 
 	Cached, FromPeers, FromRegistry, Sent atomic.Int64 // bytes
 	PeerRequests, RegistryRequests        atomic.Int64
-	PeerWait, RegistryWait                atomic.Int64 // nanoseconds, summed over all requests
-	Paced                                 atomic.Int64 // bytes received during PeerWait
+	RegistryWait                          atomic.Int64 // nanoseconds, summed over all requests
+	PeerPace                              Pace
 
 	// RegistryBusy measures the time during which a request is waiting for the registry or the registry is down.
 	RegistryBusy stopwatch.Stopwatch
@@ -180,7 +180,8 @@ func (t *Tracker) Waits() control.Waits {
 }
 
 func (t *Tracker) networkWork() control.Work {
-	return control.Work{Origin: time.Duration(t.RegistryWait.Load()), Peer: time.Duration(t.PeerWait.Load()), Paced: t.Paced.Load()}
+	origin := min(time.Duration(t.RegistryWait.Load()), t.RegistryBusy.Elapsed()) // neither concurrent requests twice, nor an outage
+	return control.Work{Origin: origin, Peer: time.Duration(t.PeerPace.waited.Load()), Paced: t.PeerPace.bytes.Load()}
 }
 
 // usage is a sample of the node's cumulative counters.

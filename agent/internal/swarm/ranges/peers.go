@@ -189,7 +189,7 @@ func (b *peerBody) receive() error {
 	b.ready = b.early[b.left.Start]
 	delete(b.early, b.left.Start)
 	for last := time.Now(); len(b.ready) == 0; {
-		switch e, err := b.stream.Next(); {
+		switch e, err := b.stream.pace.Next(b.stream.Stream); {
 		case err != nil:
 			return err
 		case e.Kind == peer.Waiting:

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/muster-hpc/muster/agent/internal/policy"
+	"github.com/muster-hpc/muster/agent/internal/swarm/progress"
 	"github.com/muster-hpc/muster/peer"
 	"github.com/muster-hpc/muster/ztoc"
 )
@@ -14,6 +15,7 @@ import (
 type stream struct {
 	*peer.Stream
 	pool   *streamPool
+	pace   *progress.Pace
 	cancel context.CancelFunc
 	unbind func() bool // from the current range's context
 	want   uint32      // the current range's request
@@ -75,7 +77,7 @@ func (c *Client) subscribe(ctx context.Context, h peer.Host, want wantFunc, d zt
 		s.unbind = context.AfterFunc(ctx, s.cancel)
 	} else {
 		life, cancel := context.WithCancel(context.Background())
-		s = &stream{pool: &c.streams, cancel: cancel, unbind: context.AfterFunc(ctx, cancel)}
+		s = &stream{pool: &c.streams, pace: &c.Progress.PeerPace, cancel: cancel, unbind: context.AfterFunc(ctx, cancel)}
 		s.Stream, err = c.Node.Client.Open(life, h, c.Hello)
 	}
 	if err == nil {

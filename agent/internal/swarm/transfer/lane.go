@@ -38,12 +38,7 @@ func (l *lane) receive(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	defer func() {
-		paced, waited := stream.Pace()
-		d.Progress.Paced.Add(paced)
-		d.Progress.PeerWait.Add(int64(waited))
-		_ = stream.Close()
-	}()
+	defer func() { _ = stream.Close() }()
 	d.Progress.PeerRequests.Add(1)
 	d.mu.Lock()
 	l.stream = stream
@@ -57,7 +52,7 @@ func (l *lane) receive(ctx context.Context) error {
 			return errAnswered
 		}
 		var e peer.Event
-		switch e, err = stream.Next(); {
+		switch e, err = d.Progress.PeerPace.Next(stream); {
 		case err != nil:
 		case e.Kind == peer.Bytes:
 			capped.Received(len(e.Data))
