@@ -77,7 +77,7 @@ func askEarlier[Q, A any](ctx context.Context, s *Search, h peer.Host, rpc peer.
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	watcher.Go(func() {
-		for pause := n.Timeout / 10; await.Sleep(ctx, pause) == nil; pause = n.Timeout / 2 {
+		for pause := n.Timeout / 100; await.Sleep(ctx, pause) == nil; pause = n.Timeout / 2 {
 			resume := s.askingPeers()
 			if !n.Responds(ctx, h, n.Timeout) {
 				<-ctx.Done()

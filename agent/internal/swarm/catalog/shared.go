@@ -91,7 +91,10 @@ func (s *Search) fromEarlier(ctx context.Context, d *download, pulls []cluster.P
 		}
 		if err == nil {
 			var b []byte
-			if b, err = s.reader(token).Blob(ctx, d.blob, d.blob.Size, p.Node); err == nil {
+			resume := s.askingPeers()
+			b, err = s.reader(token).Blob(ctx, d.blob, d.blob.Size, p.Node)
+			resume()
+			if err == nil {
 				return b
 			}
 		}
