@@ -138,10 +138,10 @@ func (a *app) unstageCommand() *cobra.Command {
 				return a.withoutHint(err)
 			}
 			err = a.result(r, func(io.Writer) {
+				if i := slices.IndexFunc(r.Hosts, func(h control.UnstagedHost) bool { return h.Kept }); i >= 0 && !a.quiet {
+					fmt.Fprintf(a.err, "muster: %s stays staged, because another running job on %s has staged it too\n", args[0], r.Hosts[i].Host)
+				}
 				for _, h := range r.Hosts {
-					if h.Kept && !a.quiet {
-						fmt.Fprintf(a.err, "muster: %s stays staged, because another running job has staged it too\n", args[0])
-					}
 					if h.Busy && !a.quiet {
 						fmt.Fprintf(a.err, "muster: the mount on %s was busy and has been detached; open files work a little longer\n", h.Host)
 					}

@@ -18,8 +18,9 @@ type Checkpoint struct {
 	Spec []byte
 	// Accepted says that the job fetched its layers itself, so its nodes may read them without another access check.
 	Accepted bool
-	ForStep  bool   // the image gives way to the job's next step
-	Path     string // where programs see the image
+	ForStep  bool     // the image gives way to the job's next step
+	AskedBy  []string // the scheduler's jobs that have staged the image
+	Path     string   // where programs see the image
 	// Metadata is a backup of the metadata blobs of an image that comes from a file or a directory. If the cache loses these blobs,
 	// regenerating them may not work: any change to the source files, even to their attributes, results in different blobs.
 	Metadata [][]byte
@@ -29,7 +30,7 @@ type Checkpoint struct {
 func (j *Job) Checkpoint() Checkpoint {
 	return Checkpoint{
 		Spec: j.Session.Plan.Encoded, Accepted: j.Session.Access.OwnsLayers(), Path: j.Progress.State().Mount, Metadata: j.fileMetadata(),
-		ForStep: j.request.getOwner() == ownedByStep,
+		ForStep: j.request.getOwner() == ownedByStep, AskedBy: j.request.askingJobs(),
 	}
 }
 
@@ -70,6 +71,7 @@ func (m *savedMetadata) read(h *blob.Handle) ([]byte, error) {
 
 func (j *Job) resume(c Checkpoint) {
 	j.accepted = c.Accepted
+	j.request.addAskingJobs(c.AskedBy)
 	j.resolution.Remember(c.Metadata)
 	j.resolution.Offer(resolve.Replan(c.Spec))
 	j.Progress.Update(func(s *control.HostState) { s.Mount = c.Path })

@@ -88,9 +88,7 @@ func (r *request) own(owner jobOwner, q resolve.Request) {
 		r.outside = r.asked
 	}
 	r.current.Within, r.current.StagedOn = cmp.Or(q.Within, r.current.Within), q.StagedOn
-	if q.Within != "" && !slices.Contains(r.within, q.Within) {
-		r.within = append(r.within[max(0, len(r.within)+1-maxWithin):], q.Within)
-	}
+	r.addWithin(q.Within)
 	if r.owner == ownedByStep || r.owner == ownedByUser {
 		r.callers = slices.DeleteFunc(r.callers, procuse.Process.HasExited)
 		if caller, ok := procuse.Find(q.CallerPID); ok && !slices.Contains(r.callers, caller) {
@@ -101,6 +99,22 @@ func (r *request) own(owner jobOwner, q resolve.Request) {
 
 // maxWithin is about the number of jobs that a node can run at once.
 const maxWithin = 256
+
+// addWithin requires r.mu.
+func (r *request) addWithin(name string) {
+	if name != "" && !slices.Contains(r.within, name) {
+		r.within = append(r.within[max(0, len(r.within)+1-maxWithin):], name)
+	}
+}
+
+// addAskingJobs takes over the askingJobs of an earlier attempt or agent.
+func (r *request) addAskingJobs(names []string) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	for _, name := range names {
+		r.addWithin(name)
+	}
+}
 
 // askingJobs lists the scheduler's jobs that have asked for the stage.
 func (r *request) askingJobs() []string {

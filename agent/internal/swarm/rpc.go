@@ -43,6 +43,7 @@ type unstageRequest struct {
 	UID       int64  `json:"uid"`                 // -1: any
 	Unclaimed bool   `json:"unclaimed,omitempty"` // only withdraw an announcement
 	Over      bool   `json:"over,omitempty"`      // see control.UnstageRequest
+	Within    string `json:"within,omitempty"`    // see control.UnstageRequest
 	KeepIdle  bool   `json:"-"`
 }
 
@@ -173,6 +174,10 @@ func (sw *Swarm) handleUnstage(ctx context.Context, from string, q unstageReques
 		if !scheduler && !j.Request().Has(from) {
 			return control.UnstagedHost{}, j.deny(from)
 		}
+	}
+	isKept := leaveToOthers(ctx, jobs, q.Within)
+	if isKept {
+		return control.UnstagedHost{Host: sw.o.Name, Kept: true}, nil
 	}
 	q.Over = q.Over && scheduler
 	if !q.Unclaimed {

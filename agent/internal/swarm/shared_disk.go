@@ -27,7 +27,7 @@ type diskShare struct {
 
 // check shrinks the cache, the users' caches and the number of forgotten stages in the background, if they are too large.
 func (d *diskShare) check() {
-	if d.cache.Excess() > 0 || d.users.mayBeExceeded(d.swarm) || len(d.swarm.leftByJobs()) > maxLeftByJobs {
+	if d.cache.Excess() > 0 || d.users.mayBeExceeded(d.swarm) || len(d.swarm.Jobs()) > maxLeftByJobs {
 		await.Poke(d.wake)
 		d.start.Do(func() { d.swarm.Go(d.run) })
 	}

@@ -109,7 +109,7 @@ func publicName(q resolve.Request) string {
 		name = "a stage"
 	}
 	if q.Within != "" {
-		return fmt.Sprintf("in %.40s, %s", q.Within, name)
+		return fmt.Sprintf("%s in %.40s", name, q.Within)
 	}
 	return name
 }

@@ -148,9 +148,11 @@ func (sw *Swarm) enter(q resolve.Request, from string) (*Job, error) {
 	case admitObserve:
 		return old, nil
 	case admitMerge:
+		isAnotherJob := q.Within != "" && !slices.Contains(old.request.askingJobs(), q.Within)
 		old.request.merge(q, old.Progress)
 		old.request.own(ownerOf(q, from), q)
-		if facts.owner == ownedByStep && old.request.getOwner() != ownedByStep && old.Session != nil {
+		hasLeftStep := facts.owner == ownedByStep && old.request.getOwner() != ownedByStep
+		if (hasLeftStep || isAnotherJob) && old.Session != nil {
 			sw.Go(old.Consumer.OwnerChanged) // a stalled disk must not block sw.mu
 		}
 		old.RenewSecret(q)

@@ -33,7 +33,7 @@ func (sw *Swarm) Unstage(ctx context.Context, c control.Caller, q control.Unstag
 		}
 		return sw.withdraw(ctx, q.Job, q.Over), nil
 	}
-	u := unstageRequest{Job: q.Job, UID: sw.Scope(c), KeepIdle: q.Spare && q.Here}
+	u := unstageRequest{Job: q.Job, UID: sw.Scope(c), Within: q.Within, KeepIdle: q.Spare && q.Here}
 	if q.Revision != "" {
 		jobs := slices.DeleteFunc(sw.JobsOf(u.Job, u.UID), func(j *Job) bool { return j.Request().Revision != q.Revision })
 		sw.Log.Audit("unstage", "job", q.Job, "revision", q.Revision, "caller", c.String())
@@ -93,6 +93,7 @@ func leaveToOthers(ctx context.Context, jobs []*Job, within string) (isNeeded bo
 	}
 	for _, j := range jobs {
 		j.request.withdraw(within)
+		j.Consumer.OwnerChanged()
 	}
 	return slices.ContainsFunc(jobs, func(j *Job) bool { return j.isAskedForByRunningJob(ctx) })
 }

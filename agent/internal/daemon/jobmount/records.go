@@ -25,6 +25,7 @@ type record struct {
 	Accepted bool            `json:"accepted"`           // see swarm.Checkpoint
 	Metadata [][]byte        `json:"metadata,omitempty"` // see swarm.Checkpoint
 	ForStep  bool            `json:"forStep,omitempty"`  // see swarm.Checkpoint
+	AskedBy  []string        `json:"askedBy,omitempty"`  // see swarm.Checkpoint
 }
 
 // recordDirs are the directories with the jobs' records, the preferred one first. The copy beside the socket keeps a
@@ -104,7 +105,7 @@ func (t *Table) Restore() {
 			continue
 		}
 		r.Request.Secret = t.handover.load(r.ID)
-		checkpoint := swarm.Checkpoint{Spec: r.Spec, Accepted: r.Accepted, Path: r.Mount, Metadata: r.Metadata, ForStep: r.ForStep}
+		checkpoint := swarm.Checkpoint{Spec: r.Spec, Accepted: r.Accepted, Path: r.Mount, Metadata: r.Metadata, ForStep: r.ForStep, AskedBy: r.AskedBy}
 		t.swarm.Restore(r.ID, r.Request, checkpoint, func(j *swarm.Job) { Of(j).adopt(r.Identity, r.ReuseKey) })
 		t.Log.Info("adopted a job's mount", "job", r.ID, "mount", r.Mount)
 	}
@@ -130,6 +131,7 @@ func (m *Mount) writeRecord() {
 	c := m.job.Checkpoint()
 	r := record{ID: m.job.ID, Request: m.job.Request(), Spec: c.Spec, Accepted: c.Accepted, Mount: m.Dir(), Metadata: c.Metadata, ForStep: c.ForStep}
 	r.Version, r.Request.Secret = statefile.Version, nil
+	r.AskedBy = c.AskedBy
 	r.Identity, r.ReuseKey = m.Identity()
 	for _, dir := range m.table.recordDirs() {
 		if err := statefile.Write(filepath.Join(dir, recordName(m.job.ID)), r); err != nil {
