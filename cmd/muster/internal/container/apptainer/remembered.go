@@ -1,18 +1,20 @@
 package apptainer
 
 import (
+	"crypto/sha256"
 	"fmt"
-	"hash/crc32"
 	"os"
 	"path/filepath"
+	"slices"
+	"time"
 
 	"github.com/google/renameio/v2"
 )
 
 // A job script may choose a cache that the user's login shell knows nothing of. Links beside the jobs' records lead to such caches.
 
-// rememberedSlots bounds the links of a user whose every job has a new cache.
-const rememberedSlots = 128
+// maxRemembered bounds the links of a user whose every job has a new cache.
+const maxRemembered = 128
 
 func rememberedDir(jobRecords string) string {
 	return filepath.Join(filepath.Dir(jobRecords), "caches")
@@ -24,10 +26,30 @@ func (c Cache) Remember(jobRecords string) {
 	if c == "" || jobRecords == "" || isDefault {
 		return
 	}
-	link := filepath.Join(rememberedDir(jobRecords), fmt.Sprint(crc32.ChecksumIEEE([]byte(c))%rememberedSlots))
+	dir := rememberedDir(jobRecords)
+	link := filepath.Join(dir, fmt.Sprintf("%.8x", sha256.Sum256([]byte(c))))
 	if known, _ := os.Readlink(link); known != string(c) {
-		_ = os.MkdirAll(filepath.Dir(link), 0o700)
+		_ = os.MkdirAll(dir, 0o700)
+		forgetOldest(dir)
 		_ = renameio.Symlink(string(c), link)
+	}
+}
+
+// forgetOldest removes the older half of the links in a full directory, so that few starts have to look at each of them.
+func forgetOldest(dir string) {
+	links, _ := os.ReadDir(dir)
+	if len(links) < maxRemembered {
+		return
+	}
+	made := map[string]time.Time{}
+	for _, link := range links {
+		if info, err := link.Info(); err == nil {
+			made[link.Name()] = info.ModTime()
+		}
+	}
+	slices.SortFunc(links, func(a, b os.DirEntry) int { return made[a.Name()].Compare(made[b.Name()]) })
+	for _, link := range links[:len(links)-maxRemembered/2] {
+		_ = os.Remove(filepath.Join(dir, link.Name()))
 	}
 }
 
