@@ -2,6 +2,7 @@ package reports
 
 import (
 	"context"
+	"fmt"
 	"regexp"
 	"slices"
 	"strconv"
@@ -57,6 +58,15 @@ func (q Query) meanings(ctx context.Context, job string) (all [][]stagedJob) {
 		}
 	}
 	return all
+}
+
+// noteForgotten warns if Slurm could not say which jobs an ID stands for.
+func (q Query) noteForgotten(job string, meanings [][]stagedJob, found recordedJob) {
+	isUnlisted := meanings[0][0].name == job // what Slurm lists would come first
+	isGuessed := isUnlisted && found.name == "slurm-"+job
+	if isGuessed && q.Slurm != nil && q.Notes != nil {
+		fmt.Fprintf(q.Notes, "muster: Slurm does not list job %s; if it was an array or a heterogeneous job, this is only one member\n", job)
+	}
 }
 
 // isArrayTask reports whether job is written like a task of a Slurm array.

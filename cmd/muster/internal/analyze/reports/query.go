@@ -36,6 +36,7 @@ type Query struct {
 	Earlier    int
 	Price      float64   // dollars per node-hour, or 0
 	Progress   io.Writer // a terminal, or nil
+	Notes      io.Writer // may be nil
 
 	Kubernetes kubejob.Query
 }
@@ -147,7 +148,9 @@ func (q Query) find(ctx context.Context, job string) ([]recordedJob, error) {
 	}
 	switch {
 	case len(staged)+len(own) > 0:
-		return mergeJobs(staged, own), nil
+		found := mergeJobs(staged, own)
+		q.noteForgotten(job, meanings, found[0])
+		return found, nil
 	case isArrayTask(job) && len(meanings) == 1:
 		return nil, control.Errorf(control.CodeNotFound, "job %s: Slurm does not know this array task, or no longer does; "+
 			"give the task's own ID, which its script has in $SLURM_JOB_ID", job)

@@ -51,6 +51,16 @@ func TestFindsAllStagesOfAJob(t *testing.T) {
 	}
 }
 
+func TestSaysThatSlurmHasForgottenAJob(t *testing.T) {
+	for listing, isTold := range map[string]bool{"7|7|a": false, "": true} {
+		var notes strings.Builder
+		q := Query{Client: stagesOn{"a"}, Notes: &notes, Slurm: func(context.Context, string, ...string) (string, error) { return listing, nil }}
+		if _, err := q.find(t.Context(), "7"); err != nil || strings.Contains(notes.String(), "only one member") != isTold {
+			t.Errorf("Slurm lists %q: %q, %v", listing, &notes, err)
+		}
+	}
+}
+
 // tasksOnOneNode is a Source with jobs that have all waited for the same 12 s, without agents.
 type tasksOnOneNode []string
 
