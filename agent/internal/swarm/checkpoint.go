@@ -71,7 +71,6 @@ func (m *savedMetadata) read(h *blob.Handle) ([]byte, error) {
 
 func (j *Job) resume(c Checkpoint) {
 	j.accepted = c.Accepted
-	j.request.addAskingJobs(c.AskedBy)
 	j.resolution.Remember(c.Metadata)
 	j.resolution.Offer(resolve.Replan(c.Spec))
 	j.Progress.Update(func(s *control.HostState) { s.Mount = c.Path })
@@ -82,6 +81,7 @@ func (sw *Swarm) Restore(id string, q resolve.Request, c Checkpoint, adopt func(
 	q.ForStep = c.ForStep
 	j := sw.newJob(id, q)
 	j.resume(c)
+	j.request.addAskingJobs(c.AskedBy)
 	adopt(j)
 	known, err := sw.History.Find(id)
 	j.restored, j.earlier = err == nil && known.State.Done(), known

@@ -3,7 +3,6 @@ package swarm
 import (
 	"context"
 	"fmt"
-	"slices"
 	"testing"
 	"time"
 
@@ -99,12 +98,10 @@ func TestUnstageSparesANodeThatAnotherJobUses(t *testing.T) {
 	for _, isShared := range []bool{false, true} {
 		s := newSite(t)
 		a, b := s.nodes[0], s.nodes[1]
-		b.o.JobRuns = func(_ context.Context, _ string, _ uint32, names []string) bool {
-			return slices.Contains(names, "slurm-2")
-		}
 		s.request.Within = "slurm-1"
 		s.stage(t, user)
 		if isShared {
+			b.Tasks.Set("slurm-2", true)
 			s.request.Within, s.request.Hosts = "slurm-2", nil
 			nodetest.Check(t, b.Stage(t.Context(), user, s.request, func(control.StageEvent) error { return nil }))
 		}
@@ -113,5 +110,23 @@ func TestUnstageSparesANodeThatAnotherJobUses(t *testing.T) {
 		if stays := len(b.Jobs()) > 0; stays != isShared || r.Hosts[1].Kept != isShared || len(a.Jobs()) > 0 {
 			t.Errorf("shared: %v; the stage has stayed on the other node: %v; %+v", isShared, stays, r)
 		}
+	}
+}
+
+func TestLastUnstageEndsASharedStageOnAllNodes(t *testing.T) {
+	for last := range 2 {
+		s := newSite(t)
+		for _, within := range []string{"slurm-1", "slurm-2"} {
+			s.nodes[0].Tasks.Set(within, true)
+			s.nodes[1].Tasks.Set(within, true)
+			s.request.Within = within
+			s.stage(t, user)
+		}
+		_, err := s.nodes[0].Unstage(t.Context(), user, control.UnstageRequest{Job: s.request.Job, Within: "slurm-1"})
+		nodetest.Check(t, err)
+		s.expectJobs(t, 1)
+		_, err = s.nodes[last].Unstage(t.Context(), user, control.UnstageRequest{Job: s.request.Job, Within: "slurm-2"})
+		nodetest.Check(t, err)
+		s.expectJobs(t, 0)
 	}
 }

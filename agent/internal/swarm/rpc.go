@@ -41,7 +41,7 @@ type stateResponse struct {
 type unstageRequest struct {
 	Job       string `json:"job"`
 	UID       int64  `json:"uid"`                 // -1: any
-	Unclaimed bool   `json:"unclaimed,omitempty"` // only withdraw an announcement
+	Unclaimed bool   `json:"unclaimed,omitempty"` // only withdraw an announcement, and Within
 	Over      bool   `json:"over,omitempty"`      // see control.UnstageRequest
 	Within    string `json:"within,omitempty"`    // see control.UnstageRequest
 	KeepIdle  bool   `json:"-"`
@@ -175,7 +175,7 @@ func (sw *Swarm) handleUnstage(ctx context.Context, from string, q unstageReques
 			return control.UnstagedHost{}, j.deny(from)
 		}
 	}
-	isKept := leaveToOthers(ctx, jobs, q.Within)
+	isKept := sw.leaveToOthers(ctx, jobs, q.Within, nil) // thousands of nodes must not ask the scheduler
 	if isKept {
 		return control.UnstagedHost{Host: sw.o.Name, Kept: true}, nil
 	}

@@ -152,8 +152,8 @@ func (sw *Swarm) enter(q resolve.Request, from string) (*Job, error) {
 		old.request.merge(q, old.Progress)
 		old.request.own(ownerOf(q, from), q)
 		hasLeftStep := facts.owner == ownedByStep && old.request.getOwner() != ownedByStep
-		if (hasLeftStep || isAnotherJob) && old.Session != nil {
-			sw.Go(old.Consumer.OwnerChanged) // a stalled disk must not block sw.mu
+		if hasLeftStep || isAnotherJob {
+			sw.saveOwners(old)
 		}
 		old.RenewSecret(q)
 		return old, nil
@@ -173,6 +173,7 @@ func (sw *Swarm) enter(q resolve.Request, from string) (*Job, error) {
 		j.request.own(facts.owner, q)
 	}
 	if old != nil {
+		j.request.addAskingJobs(old.request.askingJobs())
 		if old.inUse() && old.Session != nil {
 			j.resume(old.Checkpoint())
 			j.Consumer.Inherit(old.Consumer)
@@ -186,6 +187,13 @@ func (sw *Swarm) enter(q resolve.Request, from string) (*Job, error) {
 		j.cancel(errOver)
 	}
 	return j, nil
+}
+
+// saveOwners updates a job's record. One without a plan has none yet, or updates it on delivery. The caller holds sw.mu.
+func (sw *Swarm) saveOwners(j *Job) {
+	if j.Session != nil {
+		sw.Go(j.Consumer.OwnerChanged) // a stalled disk must not block sw.mu
+	}
 }
 
 // enforceUserLimit enforces maxPerUser, by ending one of the user's failed jobs if possible. The caller holds sw.mu.

@@ -55,15 +55,17 @@ func (sw *Swarm) Unstage(ctx context.Context, c control.Caller, q control.Unstag
 	if !idle && len(jobs) == 0 && len(hosts) == 0 {
 		return r, control.Errorf(control.CodeNotFound, "job %s: not staged on node %s by this user", q.Job, sw.o.Name)
 	}
-	isKept := leaveToOthers(ctx, jobs, q.Within)
+	isKept := sw.leaveToOthers(ctx, jobs, q.Within, (*Job).isBetweenSteps)
 	if isKept {
-		return control.UnstageReply{Hosts: []control.UnstagedHost{{Host: sw.o.Name, Kept: true}}}, nil
+		r.Hosts = append(r.Hosts, control.UnstagedHost{Host: sw.o.Name, Kept: true})
+		u.Unclaimed = true // the other nodes only forget that the caller's job has asked
+	} else {
+		sw.Log.Audit("unstage", "job", q.Job, "caller", c.String())
+		if !q.Here {
+			sw.markUnstaged(jobs)
+		}
+		r.Hosts = append(r.Hosts, sw.unstageHere(ctx, u, jobs))
 	}
-	sw.Log.Audit("unstage", "job", q.Job, "caller", c.String())
-	if !q.Here {
-		sw.markUnstaged(jobs)
-	}
-	r.Hosts = append(r.Hosts, sw.unstageHere(ctx, u, jobs))
 	if q.Here {
 		return r, nil
 	}
@@ -87,19 +89,24 @@ func (sw *Swarm) Unstage(ctx context.Context, c control.Caller, q control.Unstag
 
 // leaveToOthers withdraws a scheduler's job from some stages, and reports whether another running job has asked for one of them. The
 // tasks of an array get the same stage.
-func leaveToOthers(ctx context.Context, jobs []*Job, within string) (isNeeded bool) {
+// askScheduler, if not nil, decides about jobs that have no process on this node.
+func (sw *Swarm) leaveToOthers(ctx context.Context, jobs []*Job, within string, askScheduler func(*Job) bool) (isNeeded bool) {
 	if within == "" {
 		return false
 	}
 	for _, j := range jobs {
 		j.request.withdraw(within)
-		j.Consumer.OwnerChanged()
+		if len(j.request.askingJobs()) > 0 {
+			sw.mu.Lock()
+			sw.saveOwners(j)
+			sw.mu.Unlock()
+		}
 	}
-	return slices.ContainsFunc(jobs, func(j *Job) bool { return j.isAskedForByRunningJob(ctx) })
+	return slices.ContainsFunc(jobs, func(j *Job) bool { return j.isAskedForByRunningJob(ctx, askScheduler) })
 }
 
 // isAskedForByRunningJob is also true if a request arrives during the check, or ctx ends.
-func (j *Job) isAskedForByRunningJob(ctx context.Context) bool {
+func (j *Job) isAskedForByRunningJob(ctx context.Context, askScheduler func(*Job) bool) bool {
 	asked := j.request.lastAsked()
 	for _, name := range slices.Backward(j.request.askingJobs()) { // the newest are the most likely to be running
 		mayRun := !j.swarm.ends.has(name, endReleased)
@@ -110,7 +117,10 @@ func (j *Job) isAskedForByRunningJob(ctx context.Context) bool {
 			return true
 		}
 	}
-	return j.isBetweenSteps() || !j.request.lastAsked().Equal(asked)
+	if askScheduler != nil && askScheduler(j) {
+		return true
+	}
+	return !j.request.lastAsked().Equal(asked)
 }
 
 // markUnstaged keeps a waiting call of Stage from starting jobs again, as it does after an agent's restart.

@@ -91,7 +91,8 @@ func (m *Mount) Deliver(ctx context.Context, img origin.Image) error {
 		return nil
 	}
 	began, spec := time.Now(), m.spec(img)
-	if resumed := m.job.Progress.State().Mount != ""; resumed || !m.Claim(ctx, spec, m.saveRecord) {
+	resumed := m.job.Progress.State().Mount != ""
+	if resumed || !m.Claim(ctx, spec, m.saveRecord) {
 		if err := m.Start(ctx, spec); err != nil {
 			m.failed.Store(ctx.Err() == nil)
 			if !resumed {
@@ -99,6 +100,9 @@ func (m *Mount) Deliver(ctx context.Context, img origin.Image) error {
 			}
 			return err
 		}
+	}
+	if resumed {
+		m.OwnerChanged()
 	}
 	m.bindRawFiles(ctx)
 	dir := m.Dir()

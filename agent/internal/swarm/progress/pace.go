@@ -8,7 +8,7 @@ import (
 )
 
 // A Pace measures how fast a node receives data that its peers have ready. Concurrent streams share the node's link, so the time in
-// which several of them wait counts once.
+// which several of them wait counts once. The time is a lower bound: a stream that delivers ends the others' waits too.
 type Pace struct {
 	bytes  atomic.Int64
 	waited atomic.Int64 // nanoseconds

@@ -180,7 +180,7 @@ func (t *Tracker) Waits() control.Waits {
 }
 
 func (t *Tracker) networkWork() control.Work {
-	origin := min(time.Duration(t.RegistryWait.Load()), t.RegistryBusy.Elapsed()) // neither concurrent requests twice, nor an outage
+	origin := min(time.Duration(t.RegistryWait.Load()), t.RegistryBusy.Elapsed()) // concurrent requests count once
 	return control.Work{Origin: origin, Peer: time.Duration(t.PeerPace.waited.Load()), Paced: t.PeerPace.bytes.Load()}
 }
 
