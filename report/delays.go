@@ -385,17 +385,16 @@ func (e explainer) downloading(seconds float64) Delay {
 func (e explainer) bottleneck(seconds float64) (_ Delay, found bool) {
 	writer := slices.MaxFunc(e.run, func(a, b *visit) int { return cmp.Compare(a.Work.Write, b.Work.Write) })
 	behindLink := slowLink(e.r.Hosts, seconds)
-	fetcher, allLinks := slowSoleFetcher(e.r.Hosts, seconds), areLinksSlow(e.r.Hosts, seconds)
-	receivedSlowly := allLinks || fetcher != ""
+	fetcher, isFetcherSlow := slowSoleFetcher(e.r.Hosts, seconds)
+	allLinks := areLinksSlow(e.r.Hosts, seconds)
 	switch {
 	case writer.Work.Write.Seconds() >= enough*seconds:
 		return Delay{Kind: CauseDisk, Cause: slowDiskCause(writer.State.Host), Remedy: remedies[CauseDisk]}, true
-	case receivedSlowly && middle(e.r.Hosts).busy >= busyHost: // the links or the CPUs, but not the origin
-		return Delay{}, false
-	case allLinks:
+	case allLinks && middle(e.r.Hosts).busy < busyHost:
 		return slowLinks(e.r), true
-	case fetcher != "":
-		return Delay{Kind: CauseLink, Cause: slowLinkCause(fetcher), Remedy: remedies[CauseLink]}, true
+	case isFetcherSlow && fetcher.Work.Busy < busyHost:
+		return Delay{Kind: CauseLink, Cause: slowLinkCause(fetcher.Host), Remedy: remedies[CauseLink]}, true
+	case allLinks || isFetcherSlow: // the links or the CPUs, but not the origin
 	case e.waitedForOrigin(seconds, behindLink, func(v *visit) float64 { return measured(v.Record).Fetching.Seconds() }):
 		return Delay{Kind: CauseOrigin, Cause: "the " + originOf(e.r.Image) + " was the bottleneck" + fromOrigin(e.r), Remedy: e.slowOriginRemedy()}, true
 	case behindLink != "":
@@ -448,13 +447,13 @@ func receivesSlowly(h Host, originRate, seconds float64) bool {
 	return hasLikeRates && w.pace > 0 && h.Work.Peer.Seconds() >= enough*seconds
 }
 
-// slowSoleFetcher returns the only node that has asked the origin if its own link explains that wait, and otherwise "".
-func slowSoleFetcher(hosts []Host, seconds float64) string {
+// slowSoleFetcher returns the only node that has asked the origin if it has received data as slowly from its peers.
+func slowSoleFetcher(hosts []Host, seconds float64) (_ Host, found bool) {
 	fetchers := slices.DeleteFunc(slices.Clone(hosts), func(h Host) bool { return h.Bytes.Origin == 0 })
 	if len(hosts) < 2 || len(fetchers) != 1 || !receivesSlowly(fetchers[0], workOf(fetchers[0]).origins, seconds) {
-		return ""
+		return Host{}, false
 	}
-	return fetchers[0].Host
+	return fetchers[0], true
 }
 
 // slowLinks explains a wait for which areLinksSlow holds. If one node has sent most of the data, its own link would explain it too.

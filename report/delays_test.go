@@ -96,20 +96,32 @@ func TestSlowLinksOfALargeJob(t *testing.T) {
 
 // The other nodes get all their data from a peer outside the job.
 func TestSlowLinkOfTheOnlyNodeThatAsksTheRegistry(t *testing.T) {
-	for pace, want := range map[int64]report.Cause{1e6: report.CauseLink, 100e6: report.CauseOrigin} {
+	for _, row := range []struct {
+		pace             int64
+		busy, othersBusy float64
+		want             report.Cause
+	}{
+		{1e6, 0, 0, report.CauseLink},
+		{1e6, 0, 1, report.CauseLink},
+		{1e6, 1, 0, report.CauseUnknown}, // its CPUs may have set the pace
+		{100e6, 0, 0, report.CauseOrigin},
+		{100e6, 1, 1, report.CauseOrigin},
+	} {
+		pace, want := row.pace, row.want
 		stage, hosts := stageOf(3)
 		for i := range hosts {
 			c := &hosts[i].Records[0]
-			c.State.Bytes, c.Work = control.Sources{Peer: 10e6}, control.Work{Peer: second / 10, Paced: 10e6}
+			c.State.Bytes, c.Work = control.Sources{Peer: 10e6}, control.Work{Peer: second / 10, Paced: 10e6, Busy: row.othersBusy}
 			c.StartWait = &control.StartWait{Spans: []control.Phase{{End: 10 * second}}}
 			if i == 2 {
+				c.Work.Busy = row.busy
 				c.State.Bytes.Origin, c.StartWait.Fetching = 9e6, 9*second
 				c.Work.Origin, c.Work.Peer = 9*second, second*time.Duration(10e6)/time.Duration(pace)
 			}
 		}
 		r, err := report.Of(stage, hosts, 0)
 		if err != nil || !slices.ContainsFunc(r.Delays, func(d report.Delay) bool { return d.Kind == want }) {
-			t.Errorf("peers send it %d bytes per second: %v, %+v", pace, err, r.Delays)
+			t.Errorf("%+v: %v, %+v", row, err, r.Delays)
 		}
 	}
 }

@@ -62,10 +62,11 @@ func (q Query) meanings(ctx context.Context, job string) (all [][]stagedJob) {
 
 // noteForgotten warns if Slurm could not say which jobs an ID stands for.
 func (q Query) noteForgotten(job string, meanings [][]stagedJob, found recordedJob) {
+	id, _, _ := strings.Cut(job, ".")
 	isUnlisted := meanings[0][0].name == job // what Slurm lists would come first
-	isGuessed := isUnlisted && found.name == "slurm-"+job
+	isGuessed := isUnlisted && found.name == "slurm-"+id
 	if isGuessed && q.Slurm != nil && q.Notes != nil {
-		fmt.Fprintf(q.Notes, "muster: Slurm does not list job %s; if it was an array or a heterogeneous job, this is only one member\n", job)
+		fmt.Fprintf(q.Notes, "muster: Slurm does not list job %s; if it was an array or a heterogeneous job, this is only one member\n", id)
 	}
 }
 
