@@ -595,6 +595,30 @@ func unmountWithAProcessInside(t *testing.T) {
 	gone(t, m.Dir, soon)
 }
 
+// Any container that starts on the node gets a copy of all its mounts.
+func TestRemoveEndsCopiesInOtherNamespaces(t *testing.T) {
+	if os.Geteuid() != 0 {
+		t.Skip("a mount namespace needs root")
+	}
+	dir, _ := picture(t, 1<<20, 0)
+	m, err := start(t, order{Dir: dir}, func(o *mountd.Options) { o.Linger = time.Hour })
+	if err != nil {
+		t.Fatal(err)
+	}
+	bystander := exec.Command("sleep", "600")
+	bystander.SysProcAttr = &syscall.SysProcAttr{Unshareflags: syscall.CLONE_NEWNS} // Go makes its mounts private
+	if err := bystander.Start(); err != nil {
+		t.Fatal(err)
+	}
+	defer func() { bystander.Process.Kill(); bystander.Wait() }()
+	if busy, err := mountd.Remove(t.Context(), m.Dir); busy || err != nil {
+		t.Errorf("busy %v, %v", busy, err)
+	}
+	if left := append(processes("parent", m.Dir), processes("server", m.Dir)...); len(left) > 0 {
+		t.Errorf("the processes %v are left", left)
+	}
+}
+
 func TestUnmountBesideAStuckProcess(t *testing.T) {
 	dir, _ := picture(t, 1<<20, 0)
 	m, err := start(t, order{Dir: dir}, nil)

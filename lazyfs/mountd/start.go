@@ -205,6 +205,16 @@ const exitTimeout = 30 * time.Second
 // Unmount unmounts dir and waits up to 30 s for the mount's processes to exit. If the mount is still in use, Unmount detaches it
 // and reports busy; the processes then exit later. It refuses a directory that is not a muster mount.
 func Unmount(ctx context.Context, dir string) (busy bool, err error) {
+	return unmount(ctx, dir, func(string) {})
+}
+
+// Remove is like Unmount, but also removes the mount point, before it waits. That ends the copies of the mount in other mount
+// namespaces, which an unmount reaches only by propagation. They would keep the processes for Options.Linger.
+func Remove(ctx context.Context, dir string) (busy bool, err error) {
+	return unmount(ctx, dir, func(dir string) { _ = unix.Rmdir(dir) })
+}
+
+func unmount(ctx context.Context, dir string, unmounted func(dir string)) (busy bool, err error) {
 	if dir, err = resolve(dir); err != nil {
 		return false, err
 	}
@@ -215,8 +225,12 @@ func Unmount(ctx context.Context, dir string) (busy bool, err error) {
 	fds := processesOf(dir, "", conn.User)
 	defer func() { closeFDs(fds) }()
 	defer removeStaleCgroups() // killed processes cannot have removed their cgroup
-	if busy, err = lazyfs.Unmount(ctx, dir); err != nil || busy {
+	if busy, err = lazyfs.Unmount(ctx, dir); err != nil {
 		return busy, err
+	}
+	unmounted(dir)
+	if busy {
+		return true, nil
 	}
 	fds = append(fds, processesOf(dir, "", conn.User)...) // one may just have been replaced
 	deadline := time.Now().Add(exitTimeout)

@@ -46,7 +46,7 @@ func unmount(ctx context.Context, dir string) (busy bool, err error) {
 	if !IsMounted(dir) {
 		return false, nil
 	}
-	return mountd.Unmount(ctx, dir)
+	return mountd.Remove(ctx, dir)
 }
 
 // startConfig encodes the part of an image's config that is needed to start programs.

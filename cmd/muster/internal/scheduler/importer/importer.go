@@ -160,7 +160,7 @@ func (r *Hooks) Release(ctx context.Context) error {
 	}
 	for try := 0; ; try++ { // a get that was killed may be mounting just now
 		if _, err := lazyfs.Mounted(dir); err == nil {
-			if _, err := mountd.Unmount(ctx, dir); err != nil && !errors.Is(err, fs.ErrNotExist) {
+			if _, err := mountd.Remove(ctx, dir); err != nil && !errors.Is(err, fs.ErrNotExist) {
 				return err
 			}
 		}

@@ -54,7 +54,7 @@ func unmountAll(ctx context.Context, dirs []string) error {
 		if _, err := lazyfs.Mounted(dir); dir == "" || err != nil {
 			continue
 		}
-		if _, err := mountd.Unmount(ctx, dir); err != nil {
+		if _, err := mountd.Remove(ctx, dir); err != nil {
 			errs = append(errs, err)
 			continue
 		}
