@@ -171,7 +171,7 @@ func (s *incarnation) joinSeed(alone bool) (joined bool, err error) {
 		if len(addrs) == 0 {
 			continue
 		}
-		if failure = s.join(s.ctx, addrs); failure == nil {
+		if failure = s.joinOrTell(seed, addrs); failure == nil {
 			return true, nil
 		}
 		err = fmt.Errorf("%s: %s", seed, strings.Join(strings.Fields(failure.Error()), " "))
@@ -181,4 +181,16 @@ func (s *incarnation) joinSeed(alone bool) (joined bool, err error) {
 		}
 	}
 	return false, err
+}
+
+// joinOrTell is join, but sets the first JoinError long before a silent seed times out, because jobs start meanwhile.
+func (s *incarnation) joinOrTell(seed string, addrs []netip.AddrPort) error {
+	overdue := time.AfterFunc(time.Second, func() {
+		isFirstFailure := s.g.size() <= 1 && s.g.JoinError() == nil
+		if isFirstFailure {
+			s.setJoinError(fmt.Errorf("%s: no response yet", seed))
+		}
+	})
+	defer overdue.Stop()
+	return s.join(s.ctx, addrs)
 }
