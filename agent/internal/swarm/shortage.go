@@ -72,7 +72,7 @@ func (sw *Swarm) spaceUsers(except *Job) []string {
 	})
 	var parts []string
 	for _, j := range jobs[:min(len(jobs), maxNamedUsers)] {
-		parts = append(parts, fmt.Sprintf("%s of uid %d has %.1f MB", publicName(j.Request()), j.Request().UID, float64(j.space.taken())/1e6))
+		parts = append(parts, fmt.Sprintf("%s of uid %d has %.1f MB", j.publicName(), j.Request().UID, float64(j.space.taken())/1e6))
 	}
 	if len(jobs) > maxNamedUsers {
 		parts = append(parts, fmt.Sprintf("%d more staged", len(jobs)-maxNamedUsers))
@@ -80,13 +80,32 @@ func (sw *Swarm) spaceUsers(except *Job) []string {
 	if pins, _ := sw.o.Store.Pins(); len(pins) > 0 {
 		parts = append(parts, fmt.Sprintf("%d pinned with %.1f MB", len(pins), float64(pinnedBytes(sw.o.Store, pins))/1e6))
 	}
-	if st := sw.o.Store; isFullOfOtherFiles(st) {
+	st := sw.o.Store
+	caches := measureCaches(st.UserStores())
+	elsewhere := largestCaches(caches)
+	if isFullOfOtherFiles(st) {
 		parts = slices.Insert(parts, 0, fmt.Sprintf("other files fill the disk, where the cache has only %.1f MB", float64(st.Used())/1e6))
+	} else if others, disk := otherFiles(st, caches); others > disk/2 {
+		elsewhere = slices.Insert(elsewhere, 0, fmt.Sprintf("files that are not muster's have %.1f MB", float64(others)/1e6))
 	}
-	if caches := largestCaches(sw.o.Store.UserStores()); len(caches) > 0 {
-		parts = append(parts, "elsewhere on the disk "+strings.Join(caches, ", "))
+	if len(elsewhere) > 0 {
+		parts = append(parts, "elsewhere on the disk "+strings.Join(elsewhere, ", "))
 	}
 	return parts
+}
+
+// otherFiles returns how much of a store's disk is taken by files outside the store and users' caches, and the disk's size.
+func otherFiles(st *store.Store, caches []userCache) (bytes, size int64) {
+	var disk unix.Statfs_t
+	if err := unix.Statfs(st.Dir(), &disk); err != nil {
+		return 0, 0
+	}
+	used := int64(disk.Blocks-disk.Bfree) * disk.Bsize
+	bytes = used - st.Used()
+	for _, c := range caches {
+		bytes -= c.size
+	}
+	return bytes, used + int64(disk.Bavail)*disk.Bsize
 }
 
 // pinnedBytes returns the size of the blobs that pins name.
@@ -103,7 +122,11 @@ func pinnedBytes(st *store.Store, pins []store.Pin) (total int64) {
 }
 
 // publicName leaves out a job name that a user has chosen.
-func publicName(q resolve.Request) string {
+func (j *Job) publicName() string {
+	q, asking := j.Request(), j.request.askingJobs()
+	if i := slices.IndexFunc(asking, func(name string) bool { return j.swarm.isRunning(name, q.UID) }); i >= 0 {
+		q.Within = asking[i]
+	}
 	name := fmt.Sprintf("job %.40s", q.Job)
 	if q.StagedOn != "" && !hasDefaultName(q) {
 		name = "a stage"

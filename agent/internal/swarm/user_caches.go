@@ -37,8 +37,8 @@ func measureCaches(dirs []string) (caches []userCache) {
 }
 
 // largestCaches names those of the users' caches that take most of the agent's disk.
-func largestCaches(dirs []string) (parts []string) {
-	for _, c := range measureCaches(dirs)[:min(len(dirs), maxNamedUsers)] {
+func largestCaches(caches []userCache) (parts []string) {
+	for _, c := range caches[:min(len(caches), maxNamedUsers)] {
 		if c.size >= 1e6 {
 			parts = append(parts, fmt.Sprintf("%.30q has %.1f MB", c.dir, float64(c.size)/1e6))
 		}
