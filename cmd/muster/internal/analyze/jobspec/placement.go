@@ -44,7 +44,7 @@ func (at place) within(f flow) place {
 	if f.conditional && at.launched && at.nodes > 1 {
 		at.assumption = cmp.Or(at.assumption, "the condition is assumed to hold on all nodes")
 	}
-	at.background = at.background || f.background
+	at.background, at.indirect = at.background || f.background, at.indirect || f.indirect
 	if f.indirect && !at.launched {
 		at.launched, at.assumption = true, "the function is assumed to run on all nodes"
 	}
@@ -137,6 +137,12 @@ func (r *scriptReader) step(at place, o options) place {
 	}
 	if tasks, err := strconv.Atoi(o["ntasks"]); err == nil && tasks > 0 {
 		at.nodes = min(at.nodes, tasks)
+	}
+	for _, name := range []string{"SLURM_NNODES", "SLURM_JOB_NUM_NODES"} {
+		nodes, err := strconv.Atoi(strings.Join(r.shell.vars[name], " "))
+		if err == nil && nodes > 0 && nodes < r.job.Nodes && o["nodes"] == "" {
+			at.nodes, at.assumption = min(at.nodes, nodes), "srun is assumed to take its number of nodes from $"+name
+		}
 	}
 	selection := o["nodelist"] + o["relative"]
 	selectsOtherNodes := selection != "" && (!r.selections[selection] || strings.Contains(selection, unknown))

@@ -184,6 +184,9 @@ func (r *scriptReader) count(at place, s source) *Image {
 	if at.assumption != "" && r.job.Nodes != 1 && !isNoted {
 		r.job.note(fmt.Sprintf("Line %d: %s.", at.line, at.assumption))
 	}
+	if at.indirect && !strings.Contains(at.assumption, "function") {
+		r.job.note(fmt.Sprintf("Line %d: the script is not seen to call this function, which is assumed to run.", at.line))
+	}
 	switch {
 	case s.copiedAt == 0 || s.whole:
 	case at.running() == 1 || r.job.hasOneNode():

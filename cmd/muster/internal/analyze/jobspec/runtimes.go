@@ -68,6 +68,9 @@ func (r *scriptReader) engine(at place, program string, args []string) {
 	if len(args) > 0 && args[0] == "rmi" {
 		r.job.note(fmt.Sprintf("Line %d removes an image; pulling it again is not counted.", at.line))
 	}
+	if len(args) > 0 && args[0] == "load" {
+		r.job.note(fmt.Sprintf("Line %d loads an image from a file; its containers are still priced as pulls from the registry.", at.line))
+	}
 	if len(args) > 0 && slices.Contains(inertVerbs, args[0]) {
 		return
 	}
