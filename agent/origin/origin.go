@@ -56,6 +56,9 @@ type Repository interface {
 	PushManifest(ctx context.Context, mediaType string, body []byte, tag string) (ztoc.Digest, error)
 }
 
+// DefaultResolveWait is the default of Options.ResolveWait.
+const DefaultResolveWait = 20 * time.Second
+
 // Options configure a Client. The zero value is usable: anonymous, system certificates.
 type Options struct {
 	// Version goes into the User-Agent, "muster/VERSION".
@@ -107,7 +110,7 @@ type Options struct {
 
 func (o Options) withDefaults() Options {
 	o.MaxWait = cmp.Or(o.MaxWait, 5*time.Minute)
-	o.ResolveWait = cmp.Or(o.ResolveWait, 20*time.Second)
+	o.ResolveWait = cmp.Or(o.ResolveWait, DefaultResolveWait)
 	o.Idle = cmp.Or(o.Idle, 10*time.Second)
 	o.MirrorIdle = cmp.Or(o.MirrorIdle, 2*time.Second)
 	o.RateWindow = cmp.Or(o.RateWindow, 5*time.Second)

@@ -155,6 +155,11 @@ func TestApptainerJobWithoutInstallation(t *testing.T) {
 	if sent := s.job(alone, slices.Repeat([]string{"ran"}, 8)...); sent < 4*size {
 		t.Errorf("the registry sent %d bytes, and one copy has %d", sent, size)
 	}
+
+	// The cached SIF is shared in an outage too.
+	s.must(s.Origin.Down())
+	s.job(`APPTAINER_CACHEDIR=$PWD/sifs MUSTER_ORIGIN_RESOLVE_PATIENCE=3s srun --ntasks-per-node=1 -n4 `+
+		`sh -c 'singularity exec docker://`+s.ref+` sh -c : 2>&1 | grep -c "oci-tmp/.* is mounted"'`, "1", "1", "1", "1")
 }
 
 func TestSharedSIFIsTouchedAndReplaced(t *testing.T) {

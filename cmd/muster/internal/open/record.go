@@ -61,20 +61,19 @@ func (p Opener) record(s *soloRecord, l launch.Launch, img *image.Image, direct 
 	}
 }
 
+// ErrUsedCache is the outcome of a wait for an unavailable registry, after which a cached version starts.
+var ErrUsedCache = errors.New("the cached version was used")
+
 // RecordWaited records the waits of a task that goes on without opening the image.
 func (p Opener) RecordWaited(name string, waited launch.Waited, outcome error) {
 	ref, err := parse(name)
 	if err != nil || waited.Total() < SlowStart {
 		return
 	}
-	isParallel := launch.IsParallel()
-	if isParallel && waited.OtherTask < SlowStart { // a slow lookup is not worth a file from each node
-		return
-	}
 	l := launch.Current()
 	l.Waited = waited
 	record := newSoloRecord(l, ref.String())
-	if isParallel {
+	if launch.IsParallel() {
 		id := l.Job + "/" + store.Key(fmt.Sprintln("waited", l.Step, ref))[:16]
 		isFirst := p.claimOnNode(id)
 		if !isFirst || len(l.Nodes) == 0 {
@@ -87,6 +86,7 @@ func (p Opener) RecordWaited(name string, waited launch.Waited, outcome error) {
 	case origin.Unavailable(outcome):
 		record.failed(outcome)
 	default:
+		record.record.State.Offline = errors.Is(outcome, ErrUsedCache)
 		record.endStart(control.StartWait{}, "")
 	}
 }

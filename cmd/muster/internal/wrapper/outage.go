@@ -9,12 +9,14 @@ import (
 	"regexp"
 	"strings"
 	"sync/atomic"
+	"time"
 
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/cmd/muster/internal/container/apptainer"
 	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
 	"github.com/muster-hpc/muster/cmd/muster/internal/open"
 	"github.com/muster-hpc/muster/cmd/muster/internal/open/jobswarm"
+	"github.com/muster-hpc/muster/internal/await"
 	"github.com/muster-hpc/muster/internal/sitepolicy"
 )
 
@@ -63,9 +65,23 @@ func (c *call) lookUpOrJoin(ctx context.Context, cache apptainer.Cache) (source,
 		}
 	}
 	var seen connections
+	began := time.Now()
 	s, err := c.lookUp(seen.trace(ctx), cache)
 	c.updateOutage(last, seen.outage(err))
+	if origin.Unavailable(err) && asksPeers && c.isCached(cache.Last(s.URI)) {
+		c.giveUpTogether(ctx, time.Since(began))
+	}
 	return s, err
+}
+
+// giveUpTogether waits out the timeout of a lookup that has been retried for a while. The random pauses between retries make a step's
+// nodes give up seconds apart, and they would then not meet to share the cached image.
+func (c *call) giveUpTogether(ctx context.Context, retried time.Duration) {
+	rest := cmp.Or(c.opener.Config.Origin.ResolvePatience, origin.DefaultResolveWait) - retried
+	if retried >= open.SlowStart && rest > 0 && launch.IsParallel() {
+		_ = await.Sleep(ctx, rest)
+		c.waited.Lookup += rest
+	}
 }
 
 // A finalAnswer ends a command without the real program, which would only report that this node has no route.

@@ -53,6 +53,15 @@ func (c *call) startFrom(ctx context.Context, s source) error {
 	if err != nil {
 		return err
 	}
+	return c.startSIF(ctx, file, nil)
+}
+
+// startSIF starts the container from a SIF in Apptainer's cache, which the job's nodes share if they can. lookup is the outcome of
+// asking the registry, as for open.RecordWaited.
+func (c *call) startSIF(ctx context.Context, file string, lookup error) error {
+	if c.waited.Lookup >= open.SlowStart { // under the image's name, or reports would blame the file
+		c.recordWaited(lookup)
+	}
 	_ = c.startShared(ctx, file)
 	return c.execReal(c.WithImage(file)) // with the URI, it would ask the registry again
 }
@@ -92,7 +101,7 @@ func (c *call) startOffline(ctx context.Context, cache apptainer.Cache) error {
 		if err := c.approve(ctx, source{URI: s.URI, Entry: last}); err != nil {
 			return err
 		}
-		return c.execReal(c.WithImage(file))
+		return c.startSIF(ctx, file, open.ErrUsedCache)
 	case hasLayers:
 		return c.startFrom(ctx, recorded)
 	}
