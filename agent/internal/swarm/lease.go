@@ -28,6 +28,7 @@ func (sw *Swarm) Lease(ctx context.Context, c control.Caller, q control.StageReq
 	}
 	request.Leased, request.OwnFiles, request.Condition, request.Wanted = true, true, q.Condition, q.Wanted
 	request.OwnCopy, request.ForCopy, request.IdleNodes = q.OwnCopy, q.ForCopy, min(max(q.IdleNodes, 0), planner.MaxHosts)
+	request.OwnCopyIsShared = q.OwnCopyIsShared
 	request.Resumed = q.Waited < 0 && len(q.Hosts) == 0 && sw.Resolver.HasStarted(request)
 	request.Outdated = sw.Resolver.ReplacedBy(request, q.LastUsed, q.LastUsedSince)
 	if q.Condition.CachedOnly {
@@ -110,7 +111,7 @@ func serveLease(ctx context.Context, j *Job, q resolve.Request, send func(contro
 
 // ownCopyIsSooner reports whether the caller has the image of a plan that needs whole layers before it can start. p may be nil.
 func ownCopyIsSooner(q resolve.Request, p *resolve.Plan) bool {
-	return p != nil && p.Spec.Manifest == q.OwnCopy && p.LargestUnindexed() >= 0 && !q.ForCopy
+	return p != nil && p.Spec.Manifest == q.OwnCopy && p.LargestUnindexed() >= 0 && !q.ForCopy && !q.OwnCopyIsShared
 }
 
 // serveOwnCopy lets the caller start while the job downloads the image for the cluster. The resolver has applied the site's policy.

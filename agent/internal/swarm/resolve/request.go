@@ -50,10 +50,11 @@ type Request struct {
 	Step      string        `json:"-"`
 	Waited    time.Duration `json:"-"`
 	IdleNodes int           `json:"-"`
-	// Wanted, OwnCopy and ForCopy are as in control.StageRequest.
-	Wanted  ztoc.Digest `json:"wanted,omitempty"`
-	OwnCopy ztoc.Digest `json:"ownCopy,omitempty"`
-	ForCopy bool        `json:"forCopy,omitempty"`
+	// Wanted, OwnCopy, OwnCopyIsShared and ForCopy are as in control.StageRequest.
+	OwnCopyIsShared bool        `json:"-"`
+	Wanted          ztoc.Digest `json:"wanted,omitempty"`
+	OwnCopy         ztoc.Digest `json:"ownCopy,omitempty"`
+	ForCopy         bool        `json:"forCopy,omitempty"`
 	// Resumed marks the renewal of a lease, for a version that this node has already given the user.
 	Resumed bool `json:"resumed,omitempty"`
 	// Outdated is a version that the user has replaced without the agents. It does not start during an outage.

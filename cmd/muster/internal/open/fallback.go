@@ -59,7 +59,8 @@ func (s *start) repeatedInArray(img *image.Image) string {
 	if !isToTell {
 		return ""
 	}
-	return "each node of the array downloads " + s.name + ", because they have no agents or shared cache; pull it once, and start the SIF"
+	return "each node of the array downloads " + s.name + " or the parts that it reads, because they have no agents or shared cache; " +
+		"to avoid that, pull it once, and start the SIF"
 }
 
 // nodesShareLayers reports whether the layers go to a cache of Apptainer's that other nodes can read.

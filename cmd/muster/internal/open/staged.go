@@ -16,6 +16,7 @@ import (
 	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/cmd/internal/sharedfs"
 	"github.com/muster-hpc/muster/cmd/muster/internal/config/registries"
+	"github.com/muster-hpc/muster/cmd/muster/internal/container/apptainer"
 	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
 	"github.com/muster-hpc/muster/cmd/muster/internal/open/jobswarm"
 	"github.com/muster-hpc/muster/internal/hostpath"
@@ -131,7 +132,10 @@ func (s *start) open(ctx context.Context) (img *image.Image, leave func(), err e
 	opensItself := way == direct || way == directServing
 	switch {
 	case opensItself && s.StagedOnly && !s.hasEarlierReads(ctx):
-		return nil, nil, errors.Join(s.agentErr, s.tasksErr, s.reason)
+		if failure := errors.Join(s.agentErr, s.tasksErr); failure != nil { // the reason would only say that no route is left
+			return nil, nil, failure
+		}
+		return nil, nil, s.reason
 	case way == direct:
 		if s.isLike(s.tasksErr, origin.ErrUnreachable) && s.wrappersCopyIsNewer() { // the one version that all nodes have
 			s.options.LastDigest = ""
@@ -193,9 +197,15 @@ func (s *start) fromAgent(ctx context.Context, way route) (*image.Image, func(),
 	if way == agentWithStep {
 		q.Hosts, q.Revision = s.launch.Nodes, revisionOf(s.launch, s.ref, o.Platform, s.version)
 	}
-	q.OwnCopy = s.ownCopy()
+	q.OwnCopy, q.OwnCopyIsShared = s.ownCopy(), s.stepReadsOneCache()
 	q.LastUsed, q.LastUsedSince = s.lastUsed()
 	return s.lease(ctx, q, o)
+}
+
+// stepReadsOneCache reports whether the nodes of a step would each read the user's copy from a shared file system.
+func (s *start) stepReadsOneCache() bool {
+	isShared := func(c apptainer.Cache) bool { return IsOnAllNodes(string(c)) }
+	return len(s.launch.Nodes) > 1 && !hasLayers(s.options.Store, s.last) && slices.ContainsFunc(s.caches(), isShared)
 }
 
 // isOtherFile reports whether sharing has failed because this node's file is not the one that the others have.
