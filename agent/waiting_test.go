@@ -282,6 +282,11 @@ var injectedDelays = []struct {
 		j.start()
 		j.read()
 	}},
+	{"one node's reads behind only slow links", report.CauseLink, func(j *timedJob) {
+		j.slowLinks(j.nodes...)
+		j.start()
+		j.readOn(j.nodes[:1])
+	}},
 	{"slow disk", report.CauseDisk, func(j *timedJob) {
 		j.slowDisk()
 		j.startWhenComplete()

@@ -165,6 +165,9 @@ func (e explainer) start() (all []Delay) {
 	for _, phase := range slices.Sorted(maps.Keys(phases)) {
 		if seconds := phases[phase]; seconds >= min(delayShare*total, longestPhase) {
 			d := e.causeOf(phase, seconds)
+			if node := pausedAgent(e.r.Hosts, seconds); node != "" && d.Kind == CauseUnknown {
+				d = pausedAgentDelay(node)
+			}
 			// The writes are not timed by phase, so they must exceed what the other phases could account for.
 			if v := e.longest; d.Kind == CauseUnknown && v.Work.Write.Seconds() >= total-enough*seconds {
 				d = Delay{Kind: CauseDisk, Cause: slowDiskCause(v.State.Host), Remedy: remedies[CauseDisk]}
@@ -345,7 +348,7 @@ func (e explainer) withoutIndex(image string, seconds float64) Delay {
 	}
 	if limit, found := e.bottleneck(seconds); found {
 		d.Cause += ", and " + limit.Cause
-		if limit.Kind == CauseLink || limit.Kind == CauseDisk {
+		if limit.Kind == CauseLink || limit.Kind == CauseDisk || limit.Kind == causeAgent {
 			d.Remedy = limit.Remedy + "; for the index, " + d.Remedy
 		}
 	} else {
@@ -387,7 +390,9 @@ func (e explainer) bottleneck(seconds float64) (_ Delay, found bool) {
 	behindLink := slowLink(e.r.Hosts, seconds)
 	fetcher, isFetcherSlow := slowSoleFetcher(e.r.Hosts, seconds)
 	allLinks := areLinksSlow(e.r.Hosts, seconds)
-	switch {
+	switch paused := pausedAgent(e.r.Hosts, seconds); {
+	case paused != "":
+		return pausedAgentDelay(paused), true
 	case writer.Work.Write.Seconds() >= enough*seconds:
 		return Delay{Kind: CauseDisk, Cause: slowDiskCause(writer.State.Host), Remedy: remedies[CauseDisk]}, true
 	case allLinks && middle(e.r.Hosts).busy < busyHost:
@@ -406,6 +411,19 @@ func (e explainer) bottleneck(seconds float64) (_ Delay, found bool) {
 		}
 	}
 	return Delay{}, false
+}
+
+// pausedAgent returns the node whose agent did not run for much of some seconds, or "".
+func pausedAgent(hosts []Host, seconds float64) string {
+	i := slices.IndexFunc(hosts, func(h Host) bool { return h.Work.Paused > 0 && h.Work.Paused.Seconds() >= enough*seconds })
+	if i < 0 {
+		return ""
+	}
+	return hosts[i].Host
+}
+
+func pausedAgentDelay(node string) Delay {
+	return Delay{Kind: causeAgent, Cause: "the agent of node " + node + " did not run for a while", Remedy: remedies[causeAgent]}
 }
 
 // slowLink returns the node whose own link explains some seconds, or "".
@@ -546,5 +564,6 @@ var remedies = map[Cause]string{
 	CauseDisk:    "ask the administrator to check the disk of its cache (store.dir)",
 	CauseLink:    "exclude the node, and ask the administrator to check its network link",
 	CauseCPU:     "request whole nodes, or ask the administrator what else ran there",
+	causeAgent:   "ask the administrator whether that agent was stopped, swapped out or short of CPU time",
 	CauseUnknown: "if it recurs, exclude the node and tell the administrator",
 }

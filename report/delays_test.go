@@ -142,6 +142,27 @@ func TestSlowLinkOfOneOfSeveralNodesThatAskTheRegistry(t *testing.T) {
 	}
 }
 
+// Whatever an agent was waiting for looks slow after it has been stopped.
+func TestPausedAgentIsNotTakenForTheRegistry(t *testing.T) {
+	stage, hosts := stageOf(3)
+	for i := range hosts {
+		c := &hosts[i].Records[0]
+		c.State.Bytes, c.State.Took, c.State.Phases = control.Sources{Origin: 7e6, Peer: 14e6}, second, nil
+		c.Work = control.Work{Origin: second / 2}
+		if i == 1 {
+			c.State.Took, c.Work = 7*second, control.Work{Origin: 6 * second, Paused: 6 * second}
+		}
+		c.StartWait = &control.StartWait{Spans: []control.Phase{{End: c.State.Took}}, Fetching: c.Work.Origin}
+	}
+	r, err := report.Of(stage, hosts, 0)
+	if err != nil || len(r.Slow) != 1 || len(r.Delays) != 1 {
+		t.Fatalf("%v, %+v", err, r)
+	}
+	if r.Slow[0].Cause != "agent" || !strings.Contains(r.Delays[0].Cause, "the agent of node "+r.Slow[0].Host+" did not run") {
+		t.Errorf("%+v, %+v", r.Slow, r.Delays)
+	}
+}
+
 func TestSlowSenderIsNamed(t *testing.T) {
 	stage, hosts := stageOf(3)
 	for i := range hosts {

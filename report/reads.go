@@ -16,7 +16,8 @@ type Reads struct {
 	Host        string  `json:"host"`
 	NodeSeconds float64 `json:"nodeSeconds"`
 	// Source names what the programs mostly waited for: "registry", "web server", "file system", "other nodes", "agent's cache",
-	// "seeds outside the job", "disk of node NAME", "network link of node NAME" or "nodes' network links". It is "image's data" if that was
+	// "seeds outside the job", "agent of node NAME", "disk of node NAME",
+	// "network link of node NAME" or "nodes' network links". It is "image's data" if that was
 	// not measured. The first three end in " (through an earlier download)" if another job or step made the requests.
 	Source string `json:"source"`
 }
@@ -31,6 +32,7 @@ const (
 	sourceLink       = "network link of node "
 	sourceLinks      = "nodes' network links"
 	sourceDisk       = "disk of node "
+	sourcePaused     = "agent of node "
 	sourceUnknown    = "image's data"
 
 	throughEarlier = " (through an earlier download)"
@@ -50,7 +52,8 @@ func (e explainer) readSource() string {
 	for i, v := range e.run {
 		hosts[i].Work = v.Waits.Work
 	}
-	behindLink := slowLink(hosts, r.Reads.Seconds)
+	behindLink, paused := slowLink(hosts, r.Reads.Seconds), pausedAgent(hosts, r.Reads.Seconds)
+	allLinks := areLinksSlow(hosts, r.Reads.Seconds)
 	for i, v := range e.run {
 		if v.Waits.Reads == 0 { // its download shows a link's usual rate, but not what delayed the reads
 			hosts[i].Work = control.Work{}
@@ -58,11 +61,17 @@ func (e explainer) readSource() string {
 	}
 	writer := slices.MaxFunc(e.run, func(a, b *visit) int { return cmp.Compare(a.Waits.Work.Write, b.Waits.Work.Write) })
 	isOriginFast := e.mostFetchersFinishedEarly()
+	longest := hosts[slices.IndexFunc(hosts, func(h Host) bool { return h.Host == r.Reads.Host })]
+	mayBeOwnLink := receivesSlowly(longest, workOf(longest).origins, r.Reads.Seconds)
 	switch {
+	case paused != "":
+		return sourcePaused + paused
 	case writer.Waits.Work.Write.Seconds() >= max(slowStart, r.Reads.Seconds*3/4): // other jobs' writes count too
 		return sourceDisk + writer.State.Host
-	case areLinksSlow(hosts, r.Reads.Seconds):
+	case areLinksSlow(hosts, r.Reads.Seconds), allLinks && mayBeOwnLink:
 		return sourceLinks
+	case mayBeOwnLink && behindLink == "":
+		return sourceUnknown
 	case !isOriginFast && e.waitedForOrigin(r.Reads.Seconds, behindLink, (*visit).originWaitOfReads):
 		return originOf(r.Image)
 	case !isOriginFast && e.waitedForOrigin(r.Reads.Seconds, behindLink, func(v *visit) float64 { return (v.Waits.Origin + v.Waits.Following).Seconds() }):
@@ -136,6 +145,11 @@ func readDelay(r *Report, by route) []Delay {
 	}
 	if node, isDisk := strings.CutPrefix(r.Reads.Source, sourceDisk); isDisk {
 		d.Kind, d.Cause, d.Remedy = CauseDisk, "the job read files that had not arrived, and "+slowDiskCause(node), remedies[CauseDisk]
+		return []Delay{d}
+	}
+	if node, isPaused := strings.CutPrefix(r.Reads.Source, sourcePaused); isPaused {
+		pause := pausedAgentDelay(node)
+		d.Kind, d.Cause, d.Remedy = pause.Kind, "the job read files that had not arrived, and "+pause.Cause, pause.Remedy
 		return []Delay{d}
 	}
 	switch r.Reads.Source {

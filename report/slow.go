@@ -170,6 +170,9 @@ func why(h Host, hosts map[string]Host, mid worked, more float64, source string)
 		share float64
 		text  string
 	}
+	if paused := h.Work.Paused.Seconds(); paused >= enough*more { // whatever it was doing then looks slow
+		return causeAgent, fmt.Sprintf("its agent did not run for %.1f s", paused)
+	}
 	var list []found
 	if s := w.late - mid.late; s > 0 && len(h.Late) > 0 {
 		l := slices.MaxFunc(h.Late, func(a, b control.LatePeer) int { return cmp.Compare(a.Waited, b.Waited) })
@@ -212,7 +215,7 @@ func lostOnLink(h Host, mid worked) float64 {
 // causeAtParent returns why a parent has kept a host waiting for some seconds, if its own record says so.
 func causeAtParent(parent Host, mid worked, seconds float64) Cause {
 	w := workOf(parent)
-	isOwnFault := w.write >= enough*seconds || lostOnLink(parent, mid) >= enough*seconds
+	isOwnFault := max(w.write, parent.Work.Paused.Seconds()) >= enough*seconds || lostOnLink(parent, mid) >= enough*seconds
 	if !isOwnFault && w.origin > enough*seconds {
 		return CauseOrigin
 	}

@@ -51,6 +51,8 @@ type Work struct {
 	Origin  time.Duration `json:"origin"`  // waiting for the origin
 	Peer    time.Duration `json:"peer"`    // pieces were on their way from other hosts
 	Paced   int64         `json:"paced"`   // bytes of these pieces
+	// Paused is how long the agent did not run, as when it was stopped or swapped out. The other times may include that.
+	Paused time.Duration `json:"paused,omitempty"`
 	// Busy and IOWait are shares of the host's processors that worked, or had nothing to do because of disks.
 	Busy   float64 `json:"busy"`
 	IOWait float64 `json:"ioWait"`

@@ -25,6 +25,9 @@ type Measurements struct {
 	links   memo.Map[string, *fetch.Link] // by registry
 	rates   memo.Map[Route, policy.Rate]
 	starved time.Time // until then
+
+	paused      time.Duration // see Paused
+	pausedUntil time.Time
 }
 
 // Link returns the estimate for a registry.
@@ -78,6 +81,16 @@ func (m *Measurements) Sleep(ctx context.Context, d time.Duration) (starved bool
 	return m.observe(due), nil
 }
 
+// minPause is more than a busy node's scheduler delays a process.
+const minPause = time.Second
+
+// Paused returns for how long the process has been seen not to run, as when it is stopped or swapped out.
+func (m *Measurements) Paused() time.Duration {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return m.paused
+}
+
 // observe measures how long after due this process has handled some I/O events.
 func (m *Measurements) observe(due time.Time) (starved bool) {
 	awaitPoller()
@@ -86,6 +99,9 @@ func (m *Measurements) observe(due time.Time) (starved bool) {
 	now := time.Now()
 	if now.Sub(due) >= policy.StarvedLag {
 		m.starved = now.Add(policy.StarvedFor)
+	}
+	if late := min(now.Sub(due), now.Sub(m.pausedUntil)); late >= minPause { // several sleepers may notice the same pause
+		m.paused, m.pausedUntil = m.paused+late, now
 	}
 	return now.Before(m.starved)
 }

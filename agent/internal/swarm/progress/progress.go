@@ -33,6 +33,7 @@ type Tracker struct {
 
 	firstByte sync.Once
 	written   func() (time.Duration, int64)
+	paused    func() time.Duration
 	baseline  usage
 
 	mu                 sync.Mutex
@@ -45,9 +46,10 @@ type Tracker struct {
 	followedUntilReady time.Duration // likewise, of Following
 }
 
-// New starts the clock. written returns the node's total cache write time and bytes.
-func New(node string, written func() (time.Duration, int64)) *Tracker {
-	t := &Tracker{Began: time.Now(), written: written, state: control.HostState{Host: node, Phase: control.PhaseWaiting}}
+// New starts the clock. written returns the node's total cache write time and bytes, and paused the total time in which its
+// agent has not run.
+func New(node string, written func() (time.Duration, int64), paused func() time.Duration) *Tracker {
+	t := &Tracker{Began: time.Now(), written: written, paused: paused, state: control.HostState{Host: node, Phase: control.PhaseWaiting}}
 	t.baseline = t.usage()
 	return t
 }
@@ -173,6 +175,9 @@ func (t *Tracker) Waits() control.Waits {
 	}
 	work := t.networkWork()
 	work.Write = t.waits.writes
+	if t.work != nil {
+		work.Paused = t.paused() - t.baseline.paused - t.work.Paused
+	}
 	return control.Waits{
 		Reads: t.waits.reads, Origin: t.RegistryBusy.Elapsed() - t.busyUntilReady,
 		Following: t.Following.Elapsed() - t.followedUntilReady, Work: work,
@@ -186,13 +191,14 @@ func (t *Tracker) networkWork() control.Work {
 
 // usage is a sample of the node's cumulative counters.
 type usage struct {
-	write             time.Duration
+	write, paused     time.Duration
 	written           int64
 	busy, iowait, all float64 // CPU seconds since boot
 }
 
 func (t *Tracker) usage() (u usage) {
 	u.write, u.written = t.written()
+	u.paused = t.paused()
 	if proc, err := procfs.NewDefaultFS(); err == nil {
 		stat, _ := proc.Stat()
 		c := stat.CPUTotal // guest time is included in User and Nice
@@ -206,6 +212,7 @@ func (t *Tracker) measure() control.Work {
 	now, then := t.usage(), t.baseline
 	w := t.networkWork()
 	w.Write, w.Written = now.write-then.write, now.written-then.written
+	w.Paused = now.paused - then.paused
 	if all := now.all - then.all; all > 0 {
 		w.Busy, w.IOWait = min(1, (now.busy-then.busy)/all), (now.iowait-then.iowait)/all
 	}

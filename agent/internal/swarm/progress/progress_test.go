@@ -15,7 +15,7 @@ func TestTimeline(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const s = time.Second
 		written := int64(500) // by earlier jobs
-		p := New("node", func() (time.Duration, int64) { return 0, written })
+		p := New("node", func() (time.Duration, int64) { return 0, written }, neverPaused)
 		p.Update(func(s *control.HostState) { s.Total = 100 })
 		p.Phase("first")
 		time.Sleep(s)
@@ -55,7 +55,7 @@ func TestTimeline(t *testing.T) {
 }
 
 func TestFailureWakesWatchersAndIsFinal(t *testing.T) {
-	p := New("node", func() (time.Duration, int64) { return 0, 0 })
+	p := New("node", func() (time.Duration, int64) { return 0, 0 }, neverPaused)
 	_, before, changed := p.Watch()
 	p.Fail(errors.New("no such image"), control.CodeNotFound)
 	if _, after, next := p.Watch(); !await.Closed(changed) || await.Closed(next) || after <= before {
@@ -66,3 +66,5 @@ func TestFailureWakesWatchersAndIsFinal(t *testing.T) {
 		t.Errorf("finished %v: %+v", finished, s)
 	}
 }
+
+func neverPaused() time.Duration { return 0 }

@@ -20,7 +20,7 @@ func TestStepTakesOverFromProlog(t *testing.T) {
 		{10 * s, 8 * s, 8 * s},
 	} {
 		synctest.Test(t, func(t *testing.T) {
-			p, metric := New("node", func() (time.Duration, int64) { return 0, 0 }), new(telemetry.Waiting)
+			p, metric := New("node", func() (time.Duration, int64) { return 0, 0 }, neverPaused), new(telemetry.Waiting)
 			time.AfterFunc(row.ready, func() { p.Reach(control.Mounted, control.Mounted) })
 			time.AfterFunc(10*s, p.BeginWait(metric, "", 0))
 			time.Sleep(row.step + time.Millisecond)
@@ -42,7 +42,7 @@ func TestStepTakesOverFromProlog(t *testing.T) {
 func TestProgramsBetweenStepsAreNoWait(t *testing.T) {
 	for _, first := range []string{"", "0"} {
 		synctest.Test(t, func(t *testing.T) {
-			p, metric := New("node", func() (time.Duration, int64) { return 0, 0 }), new(telemetry.Waiting)
+			p, metric := New("node", func() (time.Duration, int64) { return 0, 0 }, neverPaused), new(telemetry.Waiting)
 			for _, step := range []string{first, "1", "2", "3"} {
 				end := p.BeginWait(metric, step, 0)
 				time.Sleep(time.Second)
