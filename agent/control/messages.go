@@ -65,7 +65,8 @@ type StageRequest struct {
 	// OwnCopy is the version of the image that the caller of Lease could start without the agent, if any. The lease then fails at once
 	// if the registry is unavailable and the agents lack the image.
 	OwnCopy ztoc.Digest `json:"ownCopy,omitempty"`
-	// OwnCopyIsShared says that all of the job's nodes would read OwnCopy from one file system. It then serves only if the lease fails.
+	// OwnCopyIsShared says that all of the job's nodes would read OwnCopy from one file system. It then serves only if the lease fails
+	// or the download stalls.
 	OwnCopyIsShared bool `json:"ownCopyIsShared,omitempty"`
 	// LastUsed is the version that the caller of Lease has last started on this node, and LastUsedSince when it first did so. During an
 	// outage, the lease fails instead of going back to the version that the agent gave the user before that.

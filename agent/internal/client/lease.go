@@ -162,7 +162,7 @@ func (l *Lease) openOwnCopy(ctx context.Context, g grant, o image.Options) (*ima
 	if err != nil {
 		return nil, err
 	}
-	img.Offline = g.Offline
+	img.Offline, img.Fallback = g.Offline, cmp.Or(g.Fallback, img.Fallback)
 	return img, nil
 }
 

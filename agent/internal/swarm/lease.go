@@ -79,7 +79,13 @@ func (sw *Swarm) lease(ctx context.Context, c control.Caller, request resolve.Re
 func serveLease(ctx context.Context, j *Job, q resolve.Request, send func(control.LeaseEvent) error) error {
 	began := time.Now()
 	endWait := j.BeginWait(q)
-	state, err := reportProgress(ctx, j, send, func(s control.HostState) bool { return s.Done() || ownCopyIsSooner(q, j.Plan()) })
+	download := stallWatch{window: j.swarm.o.Ask}
+	state, err := reportProgress(ctx, j, send, func(s control.HostState) bool {
+		if s.Done() || !ownCopyIsSooner(q, j.Plan()) {
+			return s.Done()
+		}
+		return !q.OwnCopyIsShared || download.observe(s)
+	})
 	if err != nil {
 		return err
 	}
@@ -88,7 +94,7 @@ func serveLease(ctx context.Context, j *Job, q resolve.Request, send func(contro
 	}
 	if !state.Done() {
 		endWait()
-		return serveOwnCopy(ctx, j, send)
+		return serveOwnCopy(ctx, j, q, send)
 	}
 	if q.ForCopy && q.Waited >= 0 { // the caller holds the lease until its file is written
 		staged := time.Now()
@@ -111,12 +117,31 @@ func serveLease(ctx context.Context, j *Job, q resolve.Request, send func(contro
 
 // ownCopyIsSooner reports whether the caller has the image of a plan that needs whole layers before it can start. p may be nil.
 func ownCopyIsSooner(q resolve.Request, p *resolve.Plan) bool {
-	return p != nil && p.Spec.Manifest == q.OwnCopy && p.LargestUnindexed() >= 0 && !q.ForCopy && !q.OwnCopyIsShared
+	return p != nil && p.Spec.Manifest == q.OwnCopy && p.LargestUnindexed() >= 0 && !q.ForCopy
+}
+
+// A stallWatch notices that a download has become too slow to wait for.
+type stallWatch struct {
+	window  time.Duration
+	since   time.Time
+	present int64 // at that time
+	stalled bool
+}
+
+// observe reports whether an unfinished download has stayed below planner.KeepUpRate for a whole window.
+func (w *stallWatch) observe(s control.HostState) (stalled bool) {
+	took := time.Since(w.since)
+	if took >= w.window && !w.stalled {
+		isSlow := float64(s.Present-w.present) < planner.KeepUpRate*took.Seconds()
+		w.stalled = !w.since.IsZero() && isSlow && s.Present < s.Total
+		w.since, w.present = time.Now(), s.Present
+	}
+	return w.stalled
 }
 
 // serveOwnCopy lets the caller start while the job downloads the image for the cluster. The resolver has applied the site's policy.
 // The caller reads nothing from the job, so the job's failure does not concern it.
-func serveOwnCopy(ctx context.Context, j *Job, send func(control.LeaseEvent) error) error {
+func serveOwnCopy(ctx context.Context, j *Job, q resolve.Request, send func(control.LeaseEvent) error) error {
 	img, err := j.LoadImage(ctx)
 	if err != nil {
 		return err
@@ -127,6 +152,9 @@ func serveOwnCopy(ctx context.Context, j *Job, send func(control.LeaseEvent) err
 		return err
 	}
 	leased := &control.LeasedImage{UseOwnCopy: true, Offline: j.Plan().Offline}
+	if q.OwnCopyIsShared {
+		leased.Fallback = "the agents' download is slow, so nodes read your cached copy from the shared file system; stage the image before the job"
+	}
 	leased.Resolved, err = image.EncodeImage(img)
 	if err != nil {
 		return err
