@@ -33,7 +33,6 @@ const (
 	causeNoIndex  Cause = "no index"
 	causeNoPeers  Cause = "no peers"
 	causePull     Cause = "pull"
-	causeAgent    Cause = "agent"
 )
 
 // An explainer finds the causes of the waits of one run.

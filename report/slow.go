@@ -26,6 +26,8 @@ const (
 	CauseLink    Cause = "link"
 	CauseCPU     Cause = "CPU"
 	CauseUnknown Cause = "not known"
+
+	causeAgent Cause = "agent"
 )
 
 // A Slow is a host that was slow.
@@ -97,13 +99,14 @@ func slowHosts(r *Report) []Slow {
 // A worked is what of a host's time can be told apart: seconds, and bytes per second.
 type worked struct {
 	late, write, origin   float64
+	paused                float64
 	writes, origins, pace float64
 	busy                  float64
 }
 
 func workOf(h Host) worked {
 	w := worked{
-		write: h.Work.Write.Seconds(), origin: h.Work.Origin.Seconds(), busy: h.Work.Busy,
+		write: h.Work.Write.Seconds(), origin: h.Work.Origin.Seconds(), busy: h.Work.Busy, paused: h.Work.Paused.Seconds(),
 		writes: rate(h.Work.Written, h.Work.Write.Seconds()), origins: rate(h.Bytes.Origin, h.Work.Origin.Seconds()), pace: rate(h.Work.Paced, h.Work.Peer.Seconds()),
 	}
 	for _, l := range h.Late {
@@ -144,6 +147,7 @@ func middle(all []Host) worked {
 	return worked{
 		late: time(func(w worked) float64 { return w.late }), write: time(func(w worked) float64 { return w.write }),
 		origin: time(func(w worked) float64 { return w.origin }), busy: time(func(w worked) float64 { return w.busy }),
+		paused: time(func(w worked) float64 { return w.paused }),
 		writes: of(func(w worked) float64 { return w.writes }), origins: of(func(w worked) float64 { return w.origins }), pace: of(func(w worked) float64 { return w.pace }),
 	}
 }
@@ -170,8 +174,8 @@ func why(h Host, hosts map[string]Host, mid worked, more float64, source string)
 		share float64
 		text  string
 	}
-	if paused := h.Work.Paused.Seconds(); paused >= enough*more { // whatever it was doing then looks slow
-		return causeAgent, fmt.Sprintf("its agent did not run for %.1f s", paused)
+	if w.paused-mid.paused >= enough*more { // whatever it was doing then looks slow
+		return causeAgent, fmt.Sprintf("its agent did not run for %.1f s", w.paused)
 	}
 	var list []found
 	if s := w.late - mid.late; s > 0 && len(h.Late) > 0 {
@@ -215,7 +219,7 @@ func lostOnLink(h Host, mid worked) float64 {
 // causeAtParent returns why a parent has kept a host waiting for some seconds, if its own record says so.
 func causeAtParent(parent Host, mid worked, seconds float64) Cause {
 	w := workOf(parent)
-	isOwnFault := max(w.write, parent.Work.Paused.Seconds()) >= enough*seconds || lostOnLink(parent, mid) >= enough*seconds
+	isOwnFault := max(w.write, w.paused) >= enough*seconds || lostOnLink(parent, mid) >= enough*seconds
 	if !isOwnFault && w.origin > enough*seconds {
 		return CauseOrigin
 	}

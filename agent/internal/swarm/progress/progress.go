@@ -36,14 +36,15 @@ type Tracker struct {
 	paused    func() time.Duration
 	baseline  usage
 
-	mu                 sync.Mutex
-	state              control.HostState
-	version            int
-	waits              waitLog
-	changed            await.Signal
-	work               *control.Work // set when the job becomes ready or fails
-	busyUntilReady     time.Duration // the value of RegistryBusy when the job became ready
-	followedUntilReady time.Duration // likewise, of Following
+	mu                  sync.Mutex
+	state               control.HostState
+	version             int
+	waits               waitLog
+	changed             await.Signal
+	work                *control.Work // set when the job becomes ready or fails
+	busyUntilReady      time.Duration // the value of RegistryBusy when the job became ready
+	followedUntilReady  time.Duration // likewise, of Following
+	pausedUntilComplete time.Duration
 }
 
 // New starts the clock. written returns the node's total cache write time and bytes, and paused the total time in which its
@@ -100,6 +101,9 @@ func (t *Tracker) Reach(r, want control.Ready) (finished bool) {
 	work := t.measure()
 	t.Update(func(s *control.HostState) {
 		now := time.Since(t.Began)
+		if s.Ready != control.Complete {
+			t.pausedUntilComplete = work.Paused
+		}
 		if Satisfies(r, s.Ready) {
 			s.Ready = r
 		}
@@ -176,12 +180,20 @@ func (t *Tracker) Waits() control.Waits {
 	work := t.networkWork()
 	work.Write = t.waits.writes
 	if t.work != nil {
-		work.Paused = t.paused() - t.baseline.paused - t.work.Paused
+		work.Paused = max(0, t.pausedWhileFetching()-t.work.Paused)
 	}
 	return control.Waits{
 		Reads: t.waits.reads, Origin: t.RegistryBusy.Elapsed() - t.busyUntilReady,
 		Following: t.Following.Elapsed() - t.followedUntilReady, Work: work,
 	}
+}
+
+// pausedWhileFetching leaves out pauses after the download, which no read has waited for. It requires t.mu.
+func (t *Tracker) pausedWhileFetching() time.Duration {
+	if t.state.Ready == control.Complete {
+		return t.pausedUntilComplete
+	}
+	return t.paused() - t.baseline.paused
 }
 
 func (t *Tracker) networkWork() control.Work {

@@ -68,3 +68,16 @@ func TestFailureWakesWatchersAndIsFinal(t *testing.T) {
 }
 
 func neverPaused() time.Duration { return 0 }
+
+func TestOnlyPausesDuringTheDownloadCount(t *testing.T) {
+	paused := time.Hour // before the job
+	p := New("node", func() (time.Duration, int64) { return 0, 0 }, func() time.Duration { return paused })
+	paused += time.Second
+	p.Reach(control.Mounted, control.Mounted)
+	paused += 2 * time.Second
+	p.Reach(control.Complete, control.Mounted)
+	paused += time.Minute
+	if start, reads := p.Work().Paused, p.Waits().Work.Paused; start != time.Second || reads != 2*time.Second {
+		t.Errorf("%v until the mount, and %v after it", start, reads)
+	}
+}
