@@ -74,17 +74,29 @@ func (sw *Swarm) Unstage(ctx context.Context, c control.Caller, q control.Unstag
 	}
 	slices.SortFunc(hosts, func(x, y peer.Host) int { return cmp.Or(cmp.Compare(x.Name, y.Name), cmp.Compare(x.Addr, y.Addr)) })
 	hosts = sw.Node.Others(slices.Compact(hosts))
+	if isKept {
+		brief, cancel := context.WithTimeout(ctx, sw.o.Ask)
+		defer cancel()
+		sw.unstageOthers(brief, hosts, u) // a node that misses this only keeps the stage longer
+		return r, nil
+	}
+	r.Hosts = append(r.Hosts, sw.unstageOthers(ctx, hosts, u)...)
+	return r, nil
+}
+
+// unstageOthers sends a request to other nodes, and returns their results by name.
+func (sw *Swarm) unstageOthers(ctx context.Context, hosts []peer.Host, u unstageRequest) (all []control.UnstagedHost) {
 	if len(hosts) > cluster.TreeAbove {
 		answers := unstageTree.Ask(ctx, sw.Node, hosts, u, unstageRPC.Timeout/3)
 		for name, got := range answers {
 			got.Host = name
-			r.Hosts = append(r.Hosts, got)
+			all = append(all, got)
 		}
 		hosts = unanswered(hosts, answers)
 	}
-	r.Hosts = append(r.Hosts, sw.unstageAt(ctx, hosts, u, unstageRPC.Timeout)...)
-	slices.SortStableFunc(r.Hosts[1:], func(x, y control.UnstagedHost) int { return cmp.Compare(x.Host, y.Host) })
-	return r, nil
+	all = append(all, sw.unstageAt(ctx, hosts, u, unstageRPC.Timeout)...)
+	slices.SortStableFunc(all, func(x, y control.UnstagedHost) int { return cmp.Compare(x.Host, y.Host) })
+	return all
 }
 
 // leaveToOthers withdraws a scheduler's job from some stages, and reports whether another running job has asked for one of them. The
