@@ -1,6 +1,7 @@
 package peer
 
 import (
+	"cmp"
 	"context"
 	"crypto/fips140"
 	"errors"
@@ -52,7 +53,7 @@ func (g *Gossip) JoinError() error {
 	s := g.current.Load()
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return s.joinErr
+	return cmp.Or(s.joinErr, s.overdue)
 }
 
 // isSelf reports whether a seed's address means this host. A host's own name often resolves to loopback.
@@ -122,7 +123,7 @@ func (s *incarnation) setJoinError(err error) {
 	case err == nil && s.joinErr != nil && s.g.size() > 1:
 		s.g.o.Log.Warn("gossip: joined the cluster after earlier failures", "address", s.control)
 	}
-	s.joinErr = err
+	s.joinErr, s.overdue = err, nil
 }
 
 func (s *incarnation) compare() {
@@ -183,13 +184,12 @@ func (s *incarnation) joinSeed(alone bool) (joined bool, err error) {
 	return false, err
 }
 
-// joinOrTell is join, but sets the first JoinError long before a silent seed times out, because jobs start meanwhile.
+// joinOrTell is join, but gives JoinError a value long before a silent seed times out, because jobs start meanwhile.
 func (s *incarnation) joinOrTell(seed string, addrs []netip.AddrPort) error {
 	overdue := time.AfterFunc(time.Second, func() {
-		isFirstFailure := s.g.size() <= 1 && s.g.JoinError() == nil
-		if isFirstFailure {
-			s.setJoinError(fmt.Errorf("%s: no response yet", seed))
-		}
+		s.mu.Lock()
+		defer s.mu.Unlock()
+		s.overdue = fmt.Errorf("%s: no response yet", seed)
 	})
 	defer overdue.Stop()
 	return s.join(s.ctx, addrs)

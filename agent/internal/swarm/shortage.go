@@ -83,10 +83,11 @@ func (sw *Swarm) spaceUsers(except *Job) []string {
 	st := sw.o.Store
 	caches := measureCaches(st.UserStores())
 	elsewhere := largestCaches(caches)
+	_, isShort := st.FreeOnShortDisk()
 	if isFullOfOtherFiles(st) {
 		parts = slices.Insert(parts, 0, fmt.Sprintf("other files fill the disk, where the cache has only %.1f MB", float64(st.Used())/1e6))
-	} else if others, disk := otherFiles(st, caches); others > disk/2 {
-		elsewhere = slices.Insert(elsewhere, 0, fmt.Sprintf("files that are not muster's have %.1f MB", float64(others)/1e6))
+	} else if others, disk := otherFiles(st, caches); isShort && others > disk/2 {
+		elsewhere = slices.Insert(elsewhere, 0, fmt.Sprintf("other files have %.1f MB", float64(others)/1e6))
 	}
 	if len(elsewhere) > 0 {
 		parts = append(parts, "elsewhere on the disk "+strings.Join(elsewhere, ", "))

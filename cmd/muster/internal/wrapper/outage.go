@@ -78,7 +78,8 @@ func (c *call) lookUpOrJoin(ctx context.Context, cache apptainer.Cache) (source,
 // nodes give up seconds apart, and they would then not meet to share the cached image.
 func (c *call) giveUpTogether(ctx context.Context, retried time.Duration) {
 	rest := cmp.Or(c.opener.Config.Origin.ResolvePatience, origin.DefaultResolveWait) - retried
-	if retried >= open.SlowStart && rest > 0 && launch.IsParallel() {
+	wasNearlyOver := rest > 0 && rest <= retried // unlike after an error that is hardly retried
+	if wasNearlyOver && launch.IsParallel() && c.opener.Config.Run.Share {
 		_ = await.Sleep(ctx, rest)
 		c.waited.Lookup += rest
 	}
