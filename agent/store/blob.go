@@ -46,8 +46,9 @@ type file struct {
 	table presence
 	sums  checksums
 
-	writing sync.Mutex // held during a pwrite
-	drops   atomic.Int64
+	writing    sync.Mutex // held during a pwrite
+	drops      atomic.Int64
+	isOptional atomic.Bool // see SetOptional
 }
 
 // Blob opens the cached part of a blob, and creates an empty blob if there is none. It returns ErrNoSpace if even that

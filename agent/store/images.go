@@ -9,6 +9,7 @@ import (
 	"io/fs"
 	"maps"
 	"os"
+	"path/filepath"
 	"slices"
 	"strings"
 	"time"
@@ -139,6 +140,17 @@ func (s *Store) Unpin(key string) error {
 // Pins returns all pins, sorted by key.
 func (s *Store) Pins() ([]Pin, error) {
 	return readRecords(s, pinsDir, func(p Pin) string { return p.Key })
+}
+
+// HasPins reports whether the store in dir, which may be another user's, has a pin. It opens no file of that store.
+func HasPins(dir string) bool {
+	pins, err := os.OpenFile(filepath.Join(dir, pinsDir), os.O_RDONLY|unix.O_DIRECTORY|unix.O_NOFOLLOW, 0)
+	if err != nil {
+		return false
+	}
+	defer pins.Close()
+	names, _ := pins.Readdirnames(1)
+	return len(names) > 0
 }
 
 // putRecord writes a record, and adds line to the inventory.

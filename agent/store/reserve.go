@@ -194,12 +194,20 @@ func (s *Store) Room() int64 {
 }
 
 // CheckDisk returns ErrNoSpace if the download of some reserved blobs would fill the disk and then fail, even after eviction.
-func (s *Store) CheckDisk(reserved []ztoc.BlobRef) error {
-	var missing int64
-	for _, ref := range reserved {
-		missing += ref.Size - s.Present(ref)
+// The blobs in coming are being downloaded already, and get their space first.
+func (s *Store) CheckDisk(reserved []ztoc.BlobRef, coming ...ztoc.BlobRef) error {
+	counted := map[ztoc.BlobRef]bool{}
+	missingOf := func(blobs []ztoc.BlobRef) (bytes int64) {
+		for _, ref := range blobs {
+			if !counted[ref] {
+				counted[ref], bytes = true, bytes+ref.Size-s.Present(ref)
+			}
+		}
+		return bytes
 	}
-	if size, free := s.diskSpace(); size == 0 || missing <= free {
+	promised := missingOf(coming)
+	missing := missingOf(reserved)
+	if size, free := s.diskSpace(); size == 0 || missing == 0 || promised+missing <= free {
 		return nil
 	}
 	s.reconcile()
@@ -210,10 +218,11 @@ func (s *Store) CheckDisk(reserved []ztoc.BlobRef) error {
 	kept, _ := s.withPinned(allocated) // after an error eviction fails too, which writes will report
 	evictable := max(0, s.Used()-kept)
 	_, free := s.diskSpace()
-	if missing <= free+evictable {
+	room := max(0, free+evictable-promised)
+	if missing <= room {
 		return nil
 	}
-	return fmt.Errorf("%w %s: the image needs %.1f MB, and its disk has room for %.1f MB", ErrNoSpace, s.dir, float64(missing)/1e6, float64(free+evictable)/1e6)
+	return fmt.Errorf("%w %s: the image needs %.1f MB, and its disk has room for %.1f MB", ErrNoSpace, s.dir, float64(missing)/1e6, float64(room)/1e6)
 }
 
 // lockedSpace returns the space of each mapped file and reserved blob, by path. That of the blobs in except is zero.

@@ -81,3 +81,27 @@ func TestPinnedImageStaysOnAShortDisk(t *testing.T) {
 		t.Errorf("it stays: %v without a pin, %v with one; an image with a further layer: %v", before, after, shares)
 	}
 }
+
+func TestOptionalBlobLeavesTheLastSpaceOfASharedDisk(t *testing.T) {
+	for _, isOptional := range []bool{false, true} {
+		s := shortDisk(t, "64m")
+		s.sharesDisk, s.followsDisk, s.sharedDirs = false, true, []string{filepath.Dir(s.dir)}
+		ref := ztoc.BlobRef{Digest: ztoc.DigestOf(nil), Size: 100 << 20}
+		s.quota.Store(2 * ref.Size)
+		r, err := s.Reserve([]ztoc.BlobRef{ref})
+		must(t, err)
+		defer r.Release()
+		b := openBlob(t, s, ref)
+		s.SetOptional([]ztoc.BlobRef{ref}, isOptional)
+		for off := int64(0); err == nil; off += ztoc.PieceSize {
+			err = b.WriteAt(make([]byte, ztoc.PieceSize), off)
+		}
+		if free := freeBytes(t, s); !errors.Is(err, ErrNoSpace) || (free >= 1<<20) != isOptional {
+			t.Errorf("optional: %v; %d bytes are free after %v", isOptional, free, err)
+		}
+		if isOptional {
+			small := ztoc.BlobRef{Digest: ztoc.DigestOf([]byte("small")), Size: 5}
+			must(t, openBlob(t, s, small).WriteAt([]byte("small"), 0))
+		}
+	}
+}

@@ -51,6 +51,8 @@ type Options struct {
 	// Private says that no other process uses the directory. A private store may be on any file system. Eviction needs file locks, however,
 	// so nothing is evicted on a file system that lacks them.
 	Private bool
+	// OnlyCaches makes all blobs optional for this process; see SetOptional.
+	OnlyCaches bool
 	// Logger gets the store's few warnings. Nil means slog.Default().
 	Logger *slog.Logger
 	// UseLog optionally names an existing log file. The store appends an entry whenever it first opens an index, a metadata file, a
@@ -94,6 +96,8 @@ type Store struct {
 	uses      useLog
 
 	diskFull, quotaFull backoff // while active, writes and evictions are not attempted
+	lastSpace           backoff // while active, optional blobs cause no eviction
+	onlyCaches          bool    // see Options
 	warned              atomic.Bool
 	seq                 atomic.Int64 // sequence number for temporary file names
 
@@ -150,7 +154,7 @@ func Open(dir string, o Options) (*Store, error) {
 		uses:  useLog{path: o.UseLog, logged: map[fileUse]bool{}},
 		open:  map[string]*file{},
 	}
-	s.inventory.s = s
+	s.inventory.s, s.onlyCaches = s, o.OnlyCaches
 	s.sharedDirs = []string{"/", "/tmp", usersDir}
 	s.unlinked.dir, s.unlinked.files = s.path(tmpDir), map[string]*os.File{}
 	if s.log == nil {

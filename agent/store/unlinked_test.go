@@ -542,7 +542,11 @@ func TestCheckDiskCountsWhatCanBeEvicted(t *testing.T) {
 	if s.CheckDisk(reserve("large", 35)) == nil {
 		t.Error("35 MiB fit into 10 that are free and 20 that can be evicted")
 	}
-	if err := s.CheckDisk(reserve("small", 25)); err != nil {
+	small := reserve("small", 25)
+	if s.CheckDisk(small, ztoc.BlobRef{Digest: ztoc.DigestOf(nil), Size: 10 << 20}) == nil {
+		t.Error("two downloads were promised the same space")
+	}
+	if err := errors.Join(s.CheckDisk(small), s.CheckDisk(small, small...)); err != nil {
 		t.Error(err)
 	}
 }

@@ -3,10 +3,12 @@ package store
 import (
 	"io/fs"
 	"os"
+	"slices"
 
 	"golang.org/x/sys/unix"
 
 	"github.com/muster-hpc/muster/agent/internal/stagecap"
+	"github.com/muster-hpc/muster/ztoc"
 )
 
 // Linux locks the inode during a buffered write, which limits a file to the speed of one core. On a large node, a write that
@@ -24,6 +26,9 @@ func (f *file) write(p []byte, off int64) error {
 	if f.sealed() {
 		return f.compare(p, off)
 	}
+	if err := f.checkOptional(); err != nil {
+		return err
+	}
 	return f.s.retryIfFull(func() error {
 		if f.wouldTakeLastSpace() {
 			return &fs.PathError{Op: "write", Path: f.f.Name(), Err: unix.ENOSPC}
@@ -32,10 +37,42 @@ func (f *file) write(p []byte, off int64) error {
 	})
 }
 
+// SetOptional says whether the readers of some open blobs can do without caching them. They then leave the last space of a disk that is
+// not the store's own, as all blobs in a user's store do.
+func (s *Store) SetOptional(blobs []ztoc.BlobRef, isOptional bool) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for _, ref := range blobs {
+		if f := s.open[blobName(ref)]; f != nil {
+			f.isOptional.Store(isOptional)
+		}
+	}
+}
+
+// checkOptional returns ErrNoSpace if an optional blob must stop growing. Unlike a full disk, that does not hold up other writes.
+func (f *file) checkOptional() error {
+	s := f.s
+	isOptional := s.onlyCaches || f.isOptional.Load()
+	if !isOptional || !f.isAtLastSpace() || !slices.ContainsFunc(s.sharedDirs, s.isOnDiskOf) {
+		return nil
+	}
+	if !s.lastSpace.active() {
+		s.EvictUnused(fullDiskRoom)
+	}
+	if !f.isAtLastSpace() {
+		return nil
+	}
+	return s.degrade(&s.lastSpace, "the disk is nearly full")
+}
+
+func (f *file) isAtLastSpace() bool {
+	return f.ref.Size >= minWindow && isOnLastSpace(f.f) && allocated(f.f) < f.ref.Size
+}
+
 // wouldTakeLastSpace reports whether a large blob in a user's store must stop growing, so that other programs and small images still
 // find room on the disk.
 func (f *file) wouldTakeLastSpace() bool {
-	return f.s.sharesDisk && f.ref.Size >= minWindow && isOnLastSpace(f.f) && allocated(f.f) < f.ref.Size
+	return f.s.sharesDisk && f.isAtLastSpace()
 }
 
 // isOnLastSpace reports whether a file's disk is nearly full.

@@ -125,8 +125,9 @@ func TestShortageNamesTheLargestCachesOfUsers(t *testing.T) {
 	for dir, size := range map[string]int{"muster-1": 10, "muster-2": 2e6, "muster-3": 7e6} {
 		nodetest.Check(t, errors.Join(os.Mkdir(dir, 0o700), os.WriteFile(dir+"/blob", make([]byte, size), 0o600)))
 	}
+	nodetest.Check(t, errors.Join(os.Mkdir("muster-2/pins", 0o700), os.WriteFile("muster-2/pins/key", nil, 0o600)))
 	got := largestCaches(measureCaches([]string{"muster-1", "muster-2", "muster-3"}))
-	if want := `"muster-3" has 7.0 MB, "muster-2" has 2.0 MB`; strings.Join(got, ", ") != want {
+	if want := `"muster-3" has 7.0 MB, "muster-2" has 2.0 MB with its owner's pins`; strings.Join(got, ", ") != want {
 		t.Errorf("got %v, want %s", got, want)
 	}
 }

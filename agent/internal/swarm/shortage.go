@@ -83,10 +83,9 @@ func (sw *Swarm) spaceUsers(except *Job) []string {
 	st := sw.o.Store
 	caches := measureCaches(st.UserStores())
 	elsewhere := largestCaches(caches)
-	_, isShort := st.FreeOnShortDisk()
 	if isFullOfOtherFiles(st) {
 		parts = slices.Insert(parts, 0, fmt.Sprintf("other files fill the disk, where the cache has only %.1f MB", float64(st.Used())/1e6))
-	} else if others, disk := otherFiles(st, caches); isShort && others > disk/2 {
+	} else if others := crowdingFiles(st, caches); others > 0 {
 		elsewhere = slices.Insert(elsewhere, 0, fmt.Sprintf("other files have %.1f MB", float64(others)/1e6))
 	}
 	if len(elsewhere) > 0 {
@@ -95,18 +94,22 @@ func (sw *Swarm) spaceUsers(except *Job) []string {
 	return parts
 }
 
-// otherFiles returns how much of a store's disk is taken by files outside the store and users' caches, and the disk's size.
-func otherFiles(st *store.Store, caches []userCache) (bytes, size int64) {
+// crowdingFiles returns the size of the files outside a store and users' caches, if they take half of a disk that is short. Otherwise
+// it is 0.
+func crowdingFiles(st *store.Store, caches []userCache) (bytes int64) {
 	var disk unix.Statfs_t
 	if err := unix.Statfs(st.Dir(), &disk); err != nil {
-		return 0, 0
+		return 0
 	}
-	used := int64(disk.Blocks-disk.Bfree) * disk.Bsize
+	used, free := int64(disk.Blocks-disk.Bfree)*disk.Bsize, int64(disk.Bavail)*disk.Bsize
 	bytes = used - st.Used()
 	for _, c := range caches {
 		bytes -= c.size
 	}
-	return bytes, used + int64(disk.Bavail)*disk.Bsize
+	if size := used + free; free >= size/4 || bytes <= size/2 {
+		return 0
+	}
+	return bytes
 }
 
 // pinnedBytes returns the size of the blobs that pins name.

@@ -278,7 +278,7 @@ func (s *space) checkDisk() error {
 	if s.size.Load() == 0 || !downloadsAll || j.traits().Member { // a user's store has its own check
 		return nil
 	}
-	err := j.swarm.o.Store.CheckDisk(s.blobs())
+	err := j.swarm.downloads.admit(j)
 	if err == nil {
 		return nil
 	}

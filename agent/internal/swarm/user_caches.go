@@ -12,6 +12,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/ztoc"
 )
 
@@ -39,9 +40,14 @@ func measureCaches(dirs []string) (caches []userCache) {
 // largestCaches names those of the users' caches that take most of the agent's disk.
 func largestCaches(caches []userCache) (parts []string) {
 	for _, c := range caches[:min(len(caches), maxNamedUsers)] {
-		if c.size >= 1e6 {
-			parts = append(parts, fmt.Sprintf("%.30q has %.1f MB", c.dir, float64(c.size)/1e6))
+		if c.size < 1e6 {
+			continue
 		}
+		part := fmt.Sprintf("%.30q has %.1f MB", c.dir, float64(c.size)/1e6)
+		if store.HasPins(c.dir) {
+			part += " with its owner's pins"
+		}
+		parts = append(parts, part)
 	}
 	return parts
 }
@@ -65,7 +71,11 @@ func allocatedIn(dir string, filesLeft int) (bytes int64) {
 func (s *space) evictUserCaches(blobs []ztoc.BlobRef) {
 	sw := s.job.swarm
 	shortage := func() int64 { return sw.o.Store.DiskShortage(blobs) }
-	isNeededNow := s.isVital() && s.job.Claimed() && s.job.traits().reservesSpace
+	q := s.job.Request()
+	readsOwnCache := q.OwnCopy != "" || q.ForCopy // which might be evicted
+	isJobsCommand := q.Leased && !hasDefaultName(q) && !readsOwnCache && !s.job.pacer.schedule().OnDemand
+	isForJob := s.isVital() || isJobsCommand
+	isNeededNow := isForJob && s.job.Claimed() && s.job.traits().reservesSpace
 	timeLeft := userEvictionTimeout - s.evictingTook
 	if sw.o.TrimUserCache == nil || !isNeededNow || timeLeft <= 0 || shortage() == 0 {
 		return

@@ -60,7 +60,7 @@ func Build(ctx context.Context, r mountd.Request) (*mountd.Source, error) {
 	if err := json.Unmarshal(r.Request, &q); err != nil {
 		return nil, fmt.Errorf("request: %w", err)
 	}
-	st, err := store.Open(q.Store, store.Options{Quota: q.Quota, AllowNetwork: q.AllowNetwork, UseLog: q.UseLog})
+	st, err := store.Open(q.Store, store.Options{Quota: q.Quota, AllowNetwork: q.AllowNetwork, UseLog: q.UseLog, OnlyCaches: true})
 	if err != nil {
 		return nil, err
 	}
