@@ -84,7 +84,7 @@ func serveLease(ctx context.Context, j *Job, q resolve.Request, send func(contro
 		if s.Done() || !ownCopyIsSooner(q, j.Plan()) {
 			return s.Done()
 		}
-		return !q.OwnCopyIsShared || download.observe(s)
+		return !q.OwnCopyIsShared || download.observe(j.Session.Present(), s.Total)
 	})
 	if err != nil {
 		return err
@@ -128,13 +128,17 @@ type stallWatch struct {
 	stalled bool
 }
 
-// observe reports whether an unfinished download has stayed below planner.KeepUpRate for a whole window.
-func (w *stallWatch) observe(s control.HostState) (stalled bool) {
+// maxWaitBesideCopy is how long a download may be expected to take while the user has the image.
+const maxWaitBesideCopy = 2 * time.Minute
+
+// observe reports whether an unfinished download has been too slow for a whole window.
+func (w *stallWatch) observe(present, total int64) (stalled bool) {
 	took := time.Since(w.since)
 	if took >= w.window && !w.stalled {
-		isSlow := float64(s.Present-w.present) < planner.KeepUpRate*took.Seconds()
-		w.stalled = !w.since.IsZero() && isSlow && s.Present < s.Total
-		w.since, w.present = time.Now(), s.Present
+		needed := max(planner.KeepUpRate, float64(total-present)/maxWaitBesideCopy.Seconds())
+		isSlow := float64(present-w.present) < needed*took.Seconds()
+		w.stalled = !w.since.IsZero() && isSlow && present < total
+		w.since, w.present = time.Now(), present
 	}
 	return w.stalled
 }
@@ -154,6 +158,7 @@ func serveOwnCopy(ctx context.Context, j *Job, q resolve.Request, send func(cont
 	leased := &control.LeasedImage{UseOwnCopy: true, Offline: j.Plan().Offline}
 	if q.OwnCopyIsShared {
 		leased.Fallback = "the agents' download is slow, so nodes read your cached copy from the shared file system; stage the image before the job"
+		j.Progress.Update(func(s *control.HostState) { s.Fallback = cmp.Or(s.Fallback, leased.Fallback) })
 	}
 	leased.Resolved, err = image.EncodeImage(img)
 	if err != nil {

@@ -195,7 +195,7 @@ func (p Opener) hasCurrentVersion(ctx context.Context, ref origin.Reference, o i
 // copyFromAgent returns the digest of the image that it has copied. A job's pull keeps its lease until leave is called, so that the agent
 // counts the conversion too. With cachedOnly, the agent downloads nothing.
 func (s *start) copyFromAgent(ctx context.Context, cachedOnly bool) (_ ztoc.Digest, leave func(), _ error) {
-	secret, err := registries.Secret(ctx, s.Config, s.ref, origin.Docker())
+	secret, err := s.credentials(ctx)
 	if err != nil {
 		return "", nil, err
 	}

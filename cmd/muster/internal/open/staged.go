@@ -8,6 +8,7 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"strconv"
 	"time"
 
 	"github.com/muster-hpc/muster/agent/control"
@@ -184,8 +185,15 @@ func (s *start) request(ctx context.Context) (q control.StageRequest, o image.Op
 	o.OnReadWait = nil
 	q = control.StageRequest{Job: s.launch.Job, Image: s.ref.String(), Platform: o.Platform}
 	q.Step = launch.Environment(os.Environ()).InnerFluxJob()
-	q.Secret, err = registries.Secret(ctx, s.Config, s.ref, origin.Docker())
+	q.Secret, err = s.credentials(ctx)
 	return q, o, err
+}
+
+// credentials returns the user's secret for the image's registry. Reports count a slow credential helper as part of the lookup.
+func (s *start) credentials(ctx context.Context) (map[string]string, error) {
+	began := time.Now()
+	defer func() { s.launch.Lookup += time.Since(began).Truncate(100 * time.Millisecond) }()
+	return registries.Secret(ctx, s.Config, s.ref, origin.Docker())
 }
 
 func (s *start) fromAgent(ctx context.Context, way route) (*image.Image, func(), error) {
@@ -197,15 +205,23 @@ func (s *start) fromAgent(ctx context.Context, way route) (*image.Image, func(),
 	if way == agentWithStep {
 		q.Hosts, q.Revision = s.launch.Nodes, revisionOf(s.launch, s.ref, o.Platform, s.version)
 	}
-	q.OwnCopy, q.OwnCopyIsShared = s.ownCopy(), s.stepReadsOneCache()
+	q.OwnCopy, q.OwnCopyIsShared = s.ownCopy(), s.nodesReadOneCache()
 	q.LastUsed, q.LastUsedSince = s.lastUsed()
 	return s.lease(ctx, q, o)
 }
 
-// stepReadsOneCache reports whether the nodes of a step would each read the user's copy from a shared file system.
-func (s *start) stepReadsOneCache() bool {
+// nodesReadOneCache reports whether the nodes of a job or an array would each read the user's copy from a shared file system.
+func (s *start) nodesReadOneCache() bool {
+	jobNodes, _ := strconv.Atoi(os.Getenv("SLURM_JOB_NUM_NODES"))
+	isOneOfSteps := jobNodes > 1 && launch.Environment(os.Environ()).IdleNodes() == 0 // and not the batch script
+	isOneOfTasks := jobswarm.InArray() && os.Getenv("SLURM_ARRAY_TASK_COUNT") != "1"
+	hasOtherNodes := len(s.launch.Nodes) > 1 || isOneOfSteps || isOneOfTasks
+	if !hasOtherNodes || s.ref.IsLocal() {
+		return false
+	}
+	last, _ := cachedVersion(s.ref, s.options)
 	isShared := func(c apptainer.Cache) bool { return IsOnAllNodes(string(c)) }
-	return len(s.launch.Nodes) > 1 && !hasLayers(s.options.Store, s.last) && slices.ContainsFunc(s.caches(), isShared)
+	return !hasLayers(s.options.Store, last) && slices.ContainsFunc(s.caches(), isShared)
 }
 
 // isOtherFile reports whether sharing has failed because this node's file is not the one that the others have.
