@@ -282,6 +282,17 @@ var injectedDelays = []struct {
 		j.start()
 		j.read()
 	}},
+	{"two nodes behind slow links", report.CauseLink, func(j *timedJob) {
+		j.slowLinks(j.nodes...)
+		j.request.Hosts, j.request.Ready = j.request.Hosts[:2], control.Complete
+		j.startOn(j.nodes[:2], 1, j.request)
+	}},
+	{"outage during the download", report.CauseOrigin, func(j *timedJob) {
+		j.slowRegistry()
+		time.AfterFunc(5*time.Second, func() { _ = j.proxy.Down() })
+		time.AfterFunc(15*time.Second, func() { _ = j.proxy.Up() })
+		j.startWhenComplete()
+	}},
 	{"one node's reads behind only slow links", report.CauseLink, func(j *timedJob) {
 		j.slowLinks(j.nodes...)
 		j.start()

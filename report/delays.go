@@ -64,8 +64,9 @@ func longestWait(visits []*visit) *visit {
 func (r *Report) explain(by route, run, earlier, ofImage []*visit) {
 	r.Slow = slowHosts(r)
 	r.wasDisrupted = len(earlier) > 0 || slices.ContainsFunc(run, func(v *visit) bool {
+		w := measured(v.Record)
 		wasOverlapped := v.unwaited() >= max(slowStart/2, v.took()/10) // its wait says nothing about the download's speed
-		return wasOverlapped || v.State.Offline || max(v.phases[phaseRetry], measured(v.Record).FailedAt.Seconds()) >= slowStart
+		return wasOverlapped || v.State.Offline || max(v.phases[phaseRetry], w.FailedAt.Seconds(), w.Downtime.Seconds()) >= slowStart
 	})
 	e := explainer{r, by, run, longestWait(run), ofImage}
 	if r.Reads != nil {
@@ -288,7 +289,14 @@ func (e explainer) resolving(seconds float64) Delay {
 			Cause: "the registry was slow to send the small layers that are needed to mount the image",
 		}
 	}
-	return Delay{Kind: CauseOrigin, Cause: "the registry was slow to resolve the image", Remedy: slowSourceRemedy(source)}
+	d := Delay{Kind: CauseOrigin, Cause: "the registry was slow to resolve the image", Remedy: slowSourceRemedy(source)}
+	isCommandsLookup := func(p control.Phase) bool {
+		return p.Name == control.PartResolve && (p.End-p.Start).Seconds() >= enough*seconds
+	}
+	if slices.ContainsFunc(measured(e.longest.Record).Spans, isCommandsLookup) {
+		d.Cause += ", or a credential helper was slow"
+	}
+	return d
 }
 
 func (e explainer) pulling(seconds float64) Delay {
@@ -400,7 +408,11 @@ func (e explainer) bottleneck(seconds float64) (_ Delay, found bool) {
 		return Delay{Kind: CauseLink, Cause: slowLinkCause(fetcher.Host), Remedy: remedies[CauseLink]}, true
 	case allLinks || isFetcherSlow: // the links or the CPUs, but not the origin
 	case e.waitedForOrigin(seconds, behindLink, func(v *visit) float64 { return measured(v.Record).Fetching.Seconds() }):
-		return Delay{Kind: CauseOrigin, Cause: "the " + originOf(e.r.Image) + " was the bottleneck" + fromOrigin(e.r), Remedy: e.slowOriginRemedy()}, true
+		cause := "the " + originOf(e.r.Image) + " was the bottleneck" + fromOrigin(e.r)
+		if e.most(func(v *visit) float64 { return measured(v.Record).Downtime.Seconds() }) >= slowStart {
+			cause += "; some requests to it failed"
+		}
+		return Delay{Kind: CauseOrigin, Cause: cause, Remedy: e.slowOriginRemedy()}, true
 	case behindLink != "":
 		return Delay{Kind: CauseLink, Cause: slowLinkCause(behindLink), Remedy: remedies[CauseLink]}, true
 	}
@@ -454,7 +466,8 @@ func areLinksSlow(hosts []Host, seconds float64) bool {
 			slow++
 		}
 	}
-	return 2*slow > len(hosts)
+	isOnlyLink := len(hosts) == 2 && slow == 1 // the other node may only send
+	return 2*slow > len(hosts) || isOnlyLink
 }
 
 // receivesSlowly reports whether a node spent some seconds receiving what its peers had ready, at about the given rate of the origin.

@@ -29,7 +29,7 @@ func TestSlowStartHasCauseAndRemedy(t *testing.T) {
 		stage, hosts := stageOf(2)
 		stage.Asked = x.asked
 		fast, slow := &hosts[0].Records[0], &hosts[1].Records[0]
-		fast.State.Took, fast.State.Phases = second/2, nil
+		fast.State.Took, fast.State.Phases, fast.Work = second/2, nil, control.Work{}
 		if x.builtIndex {
 			fast.State.Phases = []control.Phase{{Name: "index", End: second / 2}}
 		}

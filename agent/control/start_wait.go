@@ -24,6 +24,8 @@ type StartWait struct {
 	// failed, or when the pause after that ended.
 	Failure  string        `json:"failure,omitempty"`
 	FailedAt time.Duration `json:"failedAt,omitempty"`
+	// Downtime is how long requests for data were failing, until the job last waited.
+	Downtime time.Duration `json:"downtime,omitempty"`
 }
 
 // A WaitShare is a stage's part of the time that its node has lost. Stages that wait at once, of any job, divide that time equally.

@@ -26,6 +26,8 @@ type Tracker struct {
 
 	// RegistryBusy measures the time during which a request is waiting for the registry or the registry is down.
 	RegistryBusy stopwatch.Stopwatch
+	// RegistryDown measures the time from a failed request for data until more data arrives.
+	RegistryDown stopwatch.Stopwatch
 	// Following measures the time during which a request is waiting for the download of an earlier job or step.
 	Following stopwatch.Stopwatch
 	// Resolving measures the time that this node, as the job's resolver, spends on the image's origin.
@@ -115,6 +117,7 @@ func (t *Tracker) Reach(r, want control.Ready) (finished bool) {
 			return
 		}
 		s.Phase, s.Took, s.Present, t.work = control.PhaseDone, now, s.Total, &work
+		t.waits.downtime = t.RegistryDown.Elapsed()
 		t.busyUntilReady, t.followedUntilReady = t.RegistryBusy.Elapsed(), t.Following.Elapsed()
 		if s.Ready != control.Complete {
 			s.Present = min(s.Total, t.Cached.Load()+t.Received())

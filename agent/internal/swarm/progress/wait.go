@@ -28,6 +28,7 @@ type waitLog struct {
 	released   time.Duration
 	failure    string
 	failedAt   time.Duration
+	downtime   time.Duration // Tracker.RegistryDown when the job last waited
 
 	reads    time.Duration
 	lastRead time.Duration // when reads were last reported
@@ -123,6 +124,9 @@ func (t *Tracker) AddReadWait(metric *telemetry.Waiting, added time.Duration) {
 		w.writes += time.Duration(float64(written-w.written) * float64(added) / float64(max(added, now-since)))
 	}
 	w.written = written
+	if added > 0 {
+		w.downtime = t.RegistryDown.Elapsed()
+	}
 	w.reads, w.lastRead = w.reads+added, now
 	metric.Add(&w.readAccount, added)
 }
@@ -195,9 +199,10 @@ func (t *Tracker) StartWait() (_ *control.StartWait, step string) {
 	w := &control.StartWait{
 		Spans: t.spans(), Released: t.waits.released, Prefetched: t.waits.prefetched,
 		Resolving: t.Resolving.Elapsed(), Fetching: t.busyUntilReady, Failure: t.waits.failure, FailedAt: t.waits.failedAt,
+		Downtime: t.waits.downtime,
 	}
 	if t.state.Phase != control.PhaseDone {
-		w.Fetching = t.RegistryBusy.Elapsed()
+		w.Fetching, w.Downtime = t.RegistryBusy.Elapsed(), t.RegistryDown.Elapsed()
 	}
 	return w, t.waits.step
 }

@@ -148,7 +148,7 @@ func delay(d report.Delay) string {
 func totalCost(r *report.Report) string {
 	switch {
 	case r.EarlierRuns >= 0.05:
-		return fmt.Sprintf("In all, the job waited %s, %.1f of them in earlier runs.", group{r}.waiting(), r.EarlierRuns)
+		return fmt.Sprintf("In all, the job waited %s, %.1f of them in earlier runs or in steps on other nodes.", group{r}.waiting(), r.EarlierRuns)
 	case r.Waiting-r.NodeSeconds >= 0.05:
 		return fmt.Sprintf("In all, the job waited %s.", group{r}.waiting())
 	}
