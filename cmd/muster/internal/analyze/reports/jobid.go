@@ -60,14 +60,25 @@ func (q Query) meanings(ctx context.Context, job string) (all [][]stagedJob) {
 	return all
 }
 
-// noteForgotten warns if Slurm could not say which jobs an ID stands for.
-func (q Query) noteForgotten(job string, meanings [][]stagedJob, found recordedJob) {
+// noteForgotten warns if Slurm no longer knows which jobs an ID stands for.
+func (q Query) noteForgotten(ctx context.Context, job string, meanings [][]stagedJob, found recordedJob) {
 	id, _, _ := strings.Cut(job, ".")
 	isUnlisted := meanings[0][0].name == job // what Slurm lists would come first
 	isGuessed := isUnlisted && found.name == "slurm-"+id
-	if isGuessed && q.Slurm != nil && q.Notes != nil {
-		fmt.Fprintf(q.Notes, "muster: Slurm does not list job %s; if it was an array or a heterogeneous job, this is only one member\n", id)
+	if isGuessed && q.Notes != nil && q.slurmResponds(ctx) {
+		fmt.Fprintf(q.Notes, "muster: Slurm no longer lists job %s; if it was an array or a heterogeneous job, this is only one member\n", id)
 	}
+}
+
+// slurmResponds tells a forgotten job from a missing controller, because squeue fails for both.
+func (q Query) slurmResponds(ctx context.Context) bool {
+	if q.Slurm == nil {
+		return false
+	}
+	ctx, cancel := context.WithTimeout(ctx, slurmTimeout/5)
+	defer cancel()
+	_, err := q.Slurm(ctx, "sinfo", "--noheader", "--format=%P")
+	return err == nil
 }
 
 // isArrayTask reports whether job is written like a task of a Slurm array.

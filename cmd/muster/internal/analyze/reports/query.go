@@ -149,7 +149,7 @@ func (q Query) find(ctx context.Context, job string) ([]recordedJob, error) {
 	switch {
 	case len(staged)+len(own) > 0:
 		found := mergeJobs(staged, own)
-		q.noteForgotten(job, meanings, found[0])
+		q.noteForgotten(ctx, job, meanings, found[0])
 		return found, nil
 	case isArrayTask(job) && len(meanings) == 1:
 		return nil, control.Errorf(control.CodeNotFound, "job %s: Slurm does not know this array task, or no longer does; "+

@@ -2,6 +2,7 @@ package reports
 
 import (
 	"context"
+	"errors"
 	"slices"
 	"strings"
 	"testing"
@@ -52,9 +53,14 @@ func TestFindsAllStagesOfAJob(t *testing.T) {
 }
 
 func TestSaysThatSlurmHasForgottenAJob(t *testing.T) {
-	for listing, isTold := range map[string]bool{"7|7|a": false, "": true} {
+	for listing, isTold := range map[string]bool{"7|7|a": false, "": true, "no Slurm": false} {
 		var notes strings.Builder
-		q := Query{Client: stagesOn{"a"}, Notes: &notes, Slurm: func(context.Context, string, ...string) (string, error) { return listing, nil }}
+		q := Query{Client: stagesOn{"a"}, Notes: &notes, Slurm: func(context.Context, string, ...string) (string, error) {
+			if listing == "no Slurm" {
+				return "", errors.New("slurm.conf not found")
+			}
+			return listing, nil
+		}}
 		if _, err := q.find(t.Context(), "7"); err != nil || strings.Contains(notes.String(), "only one member") != isTold {
 			t.Errorf("Slurm lists %q: %q, %v", listing, &notes, err)
 		}
