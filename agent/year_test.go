@@ -99,18 +99,22 @@ func testYear(t *testing.T) {
 // pushNightlies pushes images that share their first layer, to a few repositories.
 func (w *world) pushNightlies(n int) (images []string) {
 	for i := range n {
-		img, err := mutate.ConfigFile(empty.Image, &v1.ConfigFile{OS: "linux", Architecture: "amd64", RootFS: v1.RootFS{Type: "layers"}})
-		w.must(err)
-		img, err = mutate.AppendLayers(img, layer(w.t, 1, 1), layer(w.t, uint64(1000+i), 200_000))
-		w.must(err)
-		suffix := fmt.Sprintf("%d:night%d", i%7, i)
-		ref, err := name.ParseReference(strings.TrimSuffix(w.direct, ":1")+suffix, name.Insecure)
-		w.must(err)
-		w.must(remote.Write(ref, img, w.transport()))
+		images = append(images, w.pushImage(fmt.Sprintf("%d:night%d", i%7, i), layer(w.t, 1, 1), layer(w.t, uint64(1000+i), 200_000)))
 		generated.Delete([2]uint64{uint64(1000 + i), 200_000})
-		images = append(images, strings.TrimSuffix(w.image, ":1")+suffix)
 	}
 	return images
+}
+
+// pushImage returns the name of a new image, which is that of the world's repository with a suffix.
+func (w *world) pushImage(suffix string, layers ...v1.Layer) string {
+	img, err := mutate.ConfigFile(empty.Image, &v1.ConfigFile{OS: "linux", Architecture: "amd64", RootFS: v1.RootFS{Type: "layers"}})
+	w.must(err)
+	img, err = mutate.AppendLayers(img, layers...)
+	w.must(err)
+	ref, err := name.ParseReference(strings.TrimSuffix(w.direct, ":1")+suffix, name.Insecure)
+	w.must(err)
+	w.must(remote.Write(ref, img, w.transport()))
+	return strings.TrimSuffix(w.image, ":1") + suffix
 }
 
 // runUntilKilled leases an image as 'muster run' does. With early, the job is killed during staging.

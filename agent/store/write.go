@@ -1,6 +1,7 @@
 package store
 
 import (
+	"fmt"
 	"io/fs"
 	"os"
 	"slices"
@@ -56,13 +57,16 @@ func (f *file) checkOptional() error {
 	if !isOptional || !f.isAtLastSpace() || !slices.ContainsFunc(s.sharedDirs, s.isOnDiskOf) {
 		return nil
 	}
-	if !s.lastSpace.active() {
-		s.EvictUnused(fullDiskRoom)
+	const why = "the disk is nearly full"
+	if s.lastSpace.active() { // a refusal must not prolong the backoff, or a busy reader would never evict again
+		s.countFull()
+		return fmt.Errorf("%w: %s: %s", ErrNoSpace, s.dir, why)
 	}
+	s.EvictUnused(lastSpaceTaken(f.f) + fullDiskRoom)
 	if !f.isAtLastSpace() {
 		return nil
 	}
-	return s.degrade(&s.lastSpace, "the disk is nearly full")
+	return s.degrade(&s.lastSpace, why)
 }
 
 func (f *file) isAtLastSpace() bool {
@@ -76,10 +80,15 @@ func (f *file) wouldTakeLastSpace() bool {
 }
 
 // isOnLastSpace reports whether a file's disk is nearly full.
-func isOnLastSpace(f *os.File) bool {
+func isOnLastSpace(f *os.File) bool { return lastSpaceTaken(f) > 0 }
+
+// lastSpaceTaken returns how many bytes a file's disk lacks of the space that is left to other programs.
+func lastSpaceTaken(f *os.File) int64 {
 	var disk unix.Statfs_t
-	err := unix.Fstatfs(int(f.Fd()), &disk)
-	return err == nil && int64(disk.Bavail)*disk.Bsize < min(int64(disk.Blocks)*disk.Bsize/32, 256<<20)
+	if unix.Fstatfs(int(f.Fd()), &disk) != nil {
+		return 0
+	}
+	return max(0, min(int64(disk.Blocks)*disk.Bsize/32, 256<<20)-int64(disk.Bavail)*disk.Bsize)
 }
 
 func (f *file) writeOnce(p []byte, off int64) error {

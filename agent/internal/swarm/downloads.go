@@ -7,38 +7,75 @@ import (
 	"github.com/muster-hpc/muster/ztoc"
 )
 
-// downloads are the jobs that need the disk's free space before they can start. Two that each fit alone would otherwise both fill it,
-// and both fail.
+// downloads divides the disk's free space among the jobs whose images are incomplete. Two that each fit alone would otherwise both
+// fill it, and both fail. A job that cannot start without its download comes before one that has started.
 type downloads struct {
-	mu       await.Mutex
-	admitted map[*Job][]ztoc.BlobRef
+	mu   await.Mutex
+	jobs map[*Job]*download
 }
 
-// admit fails unless the disk has room for a job's image, beside those that other jobs are waiting for. The image of a job
-// that has started without it gives way to those.
-func (d *downloads) admit(j *Job) error {
+type download struct {
+	blobs      []ztoc.BlobRef
+	isAdmitted bool // all of the blobs are being downloaded, and have been found to fit
+}
+
+// isAwaited reports whether a job is still waiting for its download.
+func isAwaited(j *Job) bool { return j.space.awaitsDownload() && !j.Progress.Done() }
+
+// add records a job's blobs, and lets only those that a job is waiting for take the disk's last space. If the job is to download
+// all of them, add fails unless they fit.
+func (d *downloads) add(j *Job, downloadsAll bool) error {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	maps.DeleteFunc(d.admitted, func(other *Job, _ []ztoc.BlobRef) bool { return other.Progress.Done() || other.ctx.Err() != nil })
-	_, isAdmitted := d.admitted[j]
-	if isAdmitted {
+	maps.DeleteFunc(d.jobs, func(other *Job, _ *download) bool { return other.ctx.Err() != nil || other.Session.Complete() })
+	if d.jobs == nil {
+		d.jobs = map[*Job]*download{}
+	}
+	if d.jobs[j] == nil {
+		d.jobs[j] = &download{blobs: j.space.blobs()}
+	}
+	own, st := d.jobs[j], j.swarm.o.Store
+	st.SetOptional(own.blobs, true)
+	for other, theirs := range d.jobs {
+		if isAwaited(other) {
+			st.SetOptional(theirs.blobs, false)
+		}
+	}
+	if own.isAdmitted || !downloadsAll {
 		return nil
 	}
-	var coming []ztoc.BlobRef
-	for _, blobs := range d.admitted {
-		coming = append(coming, blobs...)
-	}
-	st, blobs, isAwaited := j.swarm.o.Store, j.space.blobs(), j.space.awaitsDownload()
-	st.SetOptional(blobs, !isAwaited)
-	st.SetOptional(coming, false)
-	if err := st.CheckDisk(blobs, coming...); err != nil {
+	if err := st.CheckDisk(own.blobs, d.promised()...); err != nil {
 		return err
 	}
-	if isAwaited && j.space.isVital() {
-		if d.admitted == nil {
-			d.admitted = map[*Job][]ztoc.BlobRef{}
-		}
-		d.admitted[j] = blobs
+	own.isAdmitted = true
+	if isAwaited(j) && j.space.isVital() {
+		d.stopThoseInTheWay()
 	}
 	return nil
+}
+
+// promised returns the blobs without which a job would fail.
+func (d *downloads) promised() (blobs []ztoc.BlobRef) {
+	for j, dl := range d.jobs {
+		if dl.isAdmitted && isAwaited(j) && j.space.isVital() {
+			blobs = append(blobs, dl.blobs...)
+		}
+	}
+	return blobs
+}
+
+// stopThoseInTheWay ends the background downloads that do not fit beside the promised ones. Their jobs go on, and fetch what they read.
+func (d *downloads) stopThoseInTheWay() {
+	coming := d.promised()
+	for j, dl := range d.jobs {
+		if !dl.isAdmitted || !j.Progress.Done() {
+			continue
+		}
+		if err := j.swarm.o.Store.CheckDisk(dl.blobs, coming...); err != nil {
+			dl.isAdmitted = false
+			j.space.stopStaging(j.space.withRemedy(err))
+			continue
+		}
+		coming = append(coming, dl.blobs...)
+	}
 }

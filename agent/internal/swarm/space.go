@@ -2,6 +2,7 @@ package swarm
 
 import (
 	"cmp"
+	"context"
 	"errors"
 	"fmt"
 	"io/fs"
@@ -32,6 +33,8 @@ type space struct {
 	reserving await.Mutex
 	reserved  *store.Reservation // set by run
 	size      atomic.Int64       // of the image, while it is reserved
+
+	stopStaging context.CancelCauseFunc // set by run
 
 	evictingTook time.Duration // in evictUserCaches; guarded by reserving
 }
@@ -274,14 +277,19 @@ func (s *space) blobs() (blobs []ztoc.BlobRef) {
 // checkDisk fails if the download of a reserved image can only fill the disk, to which other jobs write too.
 func (s *space) checkDisk() error {
 	j := s.job
+	if s.size.Load() == 0 || j.traits().Member { // a user's store has its own check
+		return nil
+	}
 	downloadsAll := !j.pacer.schedule().OnDemand && len(j.Session.Plan.Donors) == 0
-	if s.size.Load() == 0 || !downloadsAll || j.traits().Member { // a user's store has its own check
-		return nil
+	if err := j.swarm.downloads.add(j, downloadsAll); err != nil {
+		return s.withRemedy(err)
 	}
-	err := j.swarm.downloads.admit(j)
-	if err == nil {
-		return nil
-	}
+	return nil
+}
+
+// withRemedy records that the disk has no room for the download, and adds who has the space.
+func (s *space) withRemedy(err error) error {
+	j := s.job
 	return fmt.Errorf("%w%s; ask an administrator to free space on node %s", err, j.swarm.recordRefusal(j), j.swarm.o.Name)
 }
 

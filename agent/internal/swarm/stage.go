@@ -241,6 +241,7 @@ func (j *Job) run() {
 	defer close(j.finished)
 	ctx, cancel := context.WithCancelCause(blob.WithPace(j.ctx, j.pacer.pace))
 	defer cancel(nil)
+	j.space.stopStaging = cancel
 	go func() {
 		for await.Chan(ctx, j.request.timeout.C) == nil {
 			if !j.retriesDownload() { // work beyond the requested readiness has no time limit
