@@ -84,7 +84,7 @@ func serveLease(ctx context.Context, j *Job, q resolve.Request, send func(contro
 		if s.Done() || !ownCopyIsSooner(q, j.Plan()) {
 			return s.Done()
 		}
-		return !q.OwnCopyIsShared || download.observe(j.Session.Present(), s.Total)
+		return !q.OwnCopyIsShared || time.Since(began) > maxWaitBesideCopy || download.observe(j.Session.Present(), s.Total)
 	})
 	if err != nil {
 		return err
@@ -128,7 +128,7 @@ type stallWatch struct {
 	stalled bool
 }
 
-// maxWaitBesideCopy is how long a download may be expected to take while the user has the image.
+// maxWaitBesideCopy is how long a download may take, or be expected to take, while the user has the image.
 const maxWaitBesideCopy = 2 * time.Minute
 
 // observe reports whether an unfinished download has been too slow for a whole window.
