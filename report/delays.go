@@ -33,6 +33,7 @@ const (
 	causeNoIndex  Cause = "no index"
 	causeNoPeers  Cause = "no peers"
 	causePull     Cause = "pull"
+	causeHelper   Cause = "credential helper"
 )
 
 // An explainer finds the causes of the waits of one run.
@@ -129,7 +130,11 @@ func (e explainer) blameIsolation(delays []Delay) {
 func (e explainer) lateStart() []Delay {
 	last := slices.MaxFunc(e.r.Hosts, func(a, b Host) int { return cmp.Compare(a.Start, b.Start) })
 	isExplained := e.longest.phases[control.PartRendezvous] >= enough*last.Start
-	if isExplained || last.Start < max(slowStart, delayShare*e.r.Makespan) {
+	// A node that has given up on its agent waits in a stage of its own. Its agent may join this one later.
+	waitedElsewhere := slices.ContainsFunc(e.witnesses(), func(v *visit) bool {
+		return v.State.Host == last.Host && strings.Contains(v.State.Fallback, failedAgent)
+	})
+	if isExplained || waitedElsewhere || last.Start < max(slowStart, delayShare*e.r.Makespan) {
 		return nil
 	}
 	cause := fmt.Sprintf("node %s began later than the others, which does not count as waiting for the image", last.Host)
@@ -196,6 +201,10 @@ func (e explainer) causeOf(phase string, seconds float64) Delay {
 	needsData := phase == phaseIndex || phase == phaseDownload
 	if needsData && retried.phases[phaseRetry]-e.longest.phases[phaseRetry] >= enough*seconds {
 		e.longest, phase = retried, phaseRetry
+	}
+	needsCredentials := phase == phaseRequest || phase == phaseResolve
+	if needsCredentials && e.most(func(v *visit) float64 { return measured(v.Record).CredentialHelper.Seconds() }) >= enough*seconds {
+		return Delay{Kind: causeHelper, Cause: "your credential helper was slow", Remedy: "time the docker-credential program that your auth file names"}
 	}
 	switch phase {
 	case phaseRequest:
@@ -289,14 +298,7 @@ func (e explainer) resolving(seconds float64) Delay {
 			Cause: "the registry was slow to send the small layers that are needed to mount the image",
 		}
 	}
-	d := Delay{Kind: CauseOrigin, Cause: "the registry was slow to resolve the image", Remedy: slowSourceRemedy(source)}
-	isCommandsLookup := func(p control.Phase) bool {
-		return p.Name == control.PartResolve && (p.End-p.Start).Seconds() >= enough*seconds
-	}
-	if slices.ContainsFunc(measured(e.longest.Record).Spans, isCommandsLookup) {
-		d.Cause += ", or a credential helper was slow"
-	}
-	return d
+	return Delay{Kind: CauseOrigin, Cause: "the registry was slow to resolve the image", Remedy: slowSourceRemedy(source)}
 }
 
 func (e explainer) pulling(seconds float64) Delay {
@@ -466,7 +468,8 @@ func areLinksSlow(hosts []Host, seconds float64) bool {
 			slow++
 		}
 	}
-	isOnlyLink := len(hosts) == 2 && slow == 1 // the other node may only send
+	_, isFetcherSlow := slowSoleFetcher(hosts, seconds)
+	isOnlyLink := len(hosts) == 2 && slow == 1 && !isFetcherSlow // the other node may only send
 	return 2*slow > len(hosts) || isOnlyLink
 }
 

@@ -177,3 +177,15 @@ func TestSlowSenderIsNamed(t *testing.T) {
 		t.Errorf("%v, %+v", err, r.Delays)
 	}
 }
+
+func TestCredentialHelperIsNamedOnlyIfItWasSlow(t *testing.T) {
+	for helper, want := range map[time.Duration]report.Cause{0: report.CauseOrigin, second / 10: report.CauseOrigin, 9 * second: "credential helper"} {
+		stage, hosts := stageOf(1)
+		lookup := control.Phase{Name: control.PartResolve, End: 10 * second}
+		hosts[0].Records[0].StartWait = &control.StartWait{Spans: []control.Phase{lookup}, Resolving: 10 * second, CredentialHelper: helper}
+		r, err := report.Of(stage, hosts, 0)
+		if err != nil || len(r.Delays) != 1 || r.Delays[0].Kind != want || strings.Contains(r.Delays[0].Cause, "helper") != (helper > second) {
+			t.Errorf("after %v in the helper: %v, %+v", helper, err, r.Delays)
+		}
+	}
+}

@@ -86,6 +86,8 @@ type StageRequest struct {
 	// Waited is how long the caller has already been waiting for this image, for example in earlier attempts. It is negative if no
 	// program is waiting.
 	Waited time.Duration `json:"waited,omitempty"`
+	// CredentialHelper is how long the caller has waited for a credential helper.
+	CredentialHelper time.Duration `json:"credentialHelper,omitempty"`
 	// Array names jobs that are to have the same image, whatever its tag means meanwhile.
 	Array   string        `json:"array,omitempty"`
 	Timeout time.Duration `json:"timeout,omitempty"` // 0: the agent's own bound

@@ -1,6 +1,7 @@
 package swarm
 
 import (
+	"cmp"
 	"time"
 
 	"github.com/muster-hpc/muster/agent/control"
@@ -41,7 +42,7 @@ func (j *Job) addWaits(r *control.Record) {
 		w.Spans, w.Resolving = append([]control.Phase{lookup}, w.Spans...), w.Resolving-lookup.Start
 	}
 	s, q := &r.State, j.Request()
-	r.StartWait.IdleNodes = q.IdleNodes
+	r.StartWait.IdleNodes, r.StartWait.CredentialHelper = q.IdleNodes, q.CredentialHelper
 	if w := r.StartWait; q.ForCopy && s.Phase != control.PhaseFailed {
 		w.Fetching = j.Progress.RegistryBusy.Elapsed()
 		for i, span := range w.Spans {
@@ -55,7 +56,7 @@ func (j *Job) addWaits(r *control.Record) {
 	case q.OwnCopy != "" && s.Phase == control.PhaseFailed && s.Code == control.CodeUnreachable:
 		s.Offline, s.Fallback = true, "the start fell back on the user's cached copy: "+s.Error
 	case isUnfinished && j.ranOwnCopy.Load():
-		s.Fallback = "the user's cached copy was started, without waiting for the agent's download"
+		s.Fallback = cmp.Or(s.Fallback, "the user's cached copy was started, without waiting for the agent's download")
 	default:
 		return
 	}

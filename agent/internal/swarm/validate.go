@@ -34,7 +34,7 @@ func (sw *Swarm) Scope(c control.Caller) int64 {
 func (sw *Swarm) RequestOf(ctx context.Context, c control.Caller, q control.StageRequest) (resolve.Request, error) {
 	o := resolve.Request{Job: q.Job, Image: q.Image, Platform: q.Platform, UID: c.UID, GID: c.GID, NoMount: q.NoMount, Timeout: q.Timeout, Secret: q.Secret, Array: q.Array, Revision: q.Revision}
 	o.Exact, o.OwnFiles, o.Here = q.Exact, q.OwnFiles, q.Here
-	o.Step, o.Waited = q.Step, q.Waited
+	o.Step, o.Waited, o.CredentialHelper = q.Step, q.Waited, q.CredentialHelper
 	if q.UID >= 0 && uint32(q.UID) != c.UID {
 		if !sw.MayActForOthers(c) {
 			return o, fmt.Errorf("%w: uid %d cannot stage for uid %d", control.ErrRefused, c.UID, q.UID)

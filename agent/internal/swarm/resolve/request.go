@@ -46,10 +46,11 @@ type Request struct {
 	// Condition tells the agent when to decline the request, to avoid a needless download. It is set only if Leased is true, and is not
 	// sent to peers.
 	Condition control.LeaseCondition `json:"-"`
-	// Step, Waited and IdleNodes are those of control.StageRequest. They differ between nodes, and are not sent to peers.
-	Step      string        `json:"-"`
-	Waited    time.Duration `json:"-"`
-	IdleNodes int           `json:"-"`
+	// The next four are those of control.StageRequest. They differ between nodes, and are not sent to peers.
+	Step             string        `json:"-"`
+	Waited           time.Duration `json:"-"`
+	IdleNodes        int           `json:"-"`
+	CredentialHelper time.Duration `json:"-"`
 	// Wanted, OwnCopy, OwnCopyIsShared and ForCopy are as in control.StageRequest.
 	OwnCopyIsShared bool        `json:"-"`
 	Wanted          ztoc.Digest `json:"wanted,omitempty"`

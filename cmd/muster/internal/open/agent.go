@@ -205,7 +205,7 @@ func (s *start) copyFromAgent(ctx context.Context, cachedOnly bool) (_ ztoc.Dige
 		Condition: control.LeaseCondition{CachedOnly: cachedOnly},
 	}
 	if s.Pulls {
-		q.Job, q.Waited = s.launch.Job, s.launch.Lookup
+		q.Job, q.Waited, q.CredentialHelper = s.launch.Job, s.launch.Lookup, s.launch.ForHelper()
 	}
 	room := o.Store.Room()
 	options := image.Options{Store: o.Store, Platform: o.Platform, Patience: o.Patience, Progress: o.Progress, Log: debugOnly(o.Log)}

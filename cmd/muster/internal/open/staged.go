@@ -201,7 +201,7 @@ func (s *start) fromAgent(ctx context.Context, way route) (*image.Image, func(),
 	if err != nil {
 		return nil, nil, err
 	}
-	q.Waited, q.Wanted = s.launch.Lookup, s.Wanted
+	q.Waited, q.CredentialHelper, q.Wanted = s.launch.Lookup, s.launch.ForHelper(), s.Wanted
 	if way == agentWithStep {
 		q.Hosts, q.Revision = s.launch.Nodes, revisionOf(s.launch, s.ref, o.Platform, s.version)
 	}

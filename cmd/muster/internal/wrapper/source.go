@@ -108,7 +108,7 @@ func (c *call) openCache() apptainer.Cache {
 // without a cache, the source has no entry.
 func (c *call) lookUp(ctx context.Context, cache apptainer.Cache) (source, error) {
 	began := time.Now()
-	defer func() { c.waited.Lookup += time.Since(began) }()
+	defer func() { c.waited.Lookup, c.waited.Helper = c.waited.Lookup+time.Since(began), c.waited.ForHelper() }()
 	s := c.newSource(c.ImageArg())
 	s.Entry.Cache = cache
 	repo, err := c.opener.Repository(s.URI)

@@ -66,15 +66,18 @@ func beginEarlier(r control.Record, waited launch.Waited) control.Record {
 	r.Began, r.Up = r.Began.Add(-d), max(r.Up-d, 0)
 	r.State.Took += d
 	r.State.Phases = shift(r.State.Phases, d)
-	if d > 0 && r.StartWait != nil && len(r.StartWait.Spans) > 0 {
-		w := *r.StartWait
+	if r.StartWait == nil {
+		return r
+	}
+	w := *r.StartWait
+	r.StartWait, w.CredentialHelper = &w, waited.ForHelper()
+	if d > 0 && len(w.Spans) > 0 {
 		earlier := []control.Phase{
 			{Name: control.PartResolve, End: waited.Lookup},
 			{Name: control.PartOtherTask, Start: waited.Lookup, End: d - waited.OtherNodes},
 			{Name: control.PartRendezvous, Start: d - waited.OtherNodes, End: d},
 		}
 		w.Spans, w.Resolving = append(earlier, shift(w.Spans, d)...), w.Resolving+waited.Lookup
-		r.StartWait = &w
 	}
 	return r
 }
