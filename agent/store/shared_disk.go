@@ -392,11 +392,16 @@ func (s *Store) WouldFitOnEmptyDisk(size int64) bool {
 // GrowFor raises an agent's default quota to hold an image of the given size beside taken bytes, if both would fit on the empty disk and do
 // fit in the available space. It reports whether the quota has grown. After the job, Excess applies as before.
 func (s *Store) GrowFor(size, taken int64) bool {
-	needed := taken + withMetadata(size) // as in DiskShortage
+	_, free := s.diskSpace()
+	isAvailable := taken+withMetadata(size)+fullDiskRoom <= s.Used()+free // as in DiskShortage
+	return isAvailable && s.GrowForLazyStart(size, taken)
+}
+
+// GrowForLazyStart is GrowFor for an image that need not fit in the available space. An agent that has started on the empty disk has
+// that quota too.
+func (s *Store) GrowForLazyStart(size, taken int64) bool {
+	needed := taken + withMetadata(size)
 	if s.sharesDisk || needed <= s.Quota() || !s.WouldFitOnEmptyDisk(taken+size) {
-		return false
-	}
-	if _, free := s.diskSpace(); needed+fullDiskRoom > s.Used()+free {
 		return false
 	}
 	s.layoutMu.Lock() // Repair raises it too

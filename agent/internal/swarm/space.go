@@ -118,9 +118,9 @@ func (s *space) isVital() bool {
 }
 
 // growFor raises the default quota after Reserve has failed with err, and reports whether it did.
-func (s *space) growFor(err error) bool {
+func (s *space) growFor(err error, grow func(size, taken int64) bool) bool {
 	full, isQuota := errors.AsType[*store.FullError](err)
-	return isQuota && s.isVital() && s.job.swarm.o.Store.GrowFor(full.Need, full.Taken)
+	return isQuota && s.isVital() && grow(full.Need, full.Taken)
 }
 
 // awaitOwnCommand reports whether a command of the same job has released its image, which it does just after it has exited.
@@ -209,8 +209,11 @@ func (s *space) reserve() error {
 	}
 	blobs := s.blobs()
 	s.evictUserCaches(blobs)
-	if s.isVital() {
+	switch {
+	case s.isVital() && s.awaitsDownload():
 		st.GrowFor(p.Size, 0)
+	case s.isVital():
+		st.GrowForLazyStart(p.Size, 0)
 	}
 	if err := j.swarm.checkQuota(j, p); err != nil {
 		return err
@@ -225,7 +228,10 @@ func (s *space) reserve() error {
 	// Remove unused images until the reservation fits. When there is nothing left to remove, try once more, because another job may just have
 	// freed space.
 	for freed := true; freed && errors.Is(err, store.ErrNoSpace); {
-		freed = j.swarm.freeIdleSpace() || s.reclaimFor(err) || s.awaitOwnCommand() || s.growFor(err) || s.unreserveOutsideJobs(err)
+		freed = j.swarm.freeIdleSpace() || s.reclaimFor(err) || s.awaitOwnCommand() || s.growFor(err, st.GrowFor) || s.unreserveOutsideJobs(err)
+		if !freed && !s.awaitsDownload() {
+			freed = s.growFor(err, st.GrowForLazyStart)
+		}
 		s.evictUserCaches(blobs)
 		s.reserved, err = st.Reserve(blobs)
 	}
