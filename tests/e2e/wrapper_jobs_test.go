@@ -86,6 +86,16 @@ func TestArrayWithoutAgentsTellsOfItsCopiesOnce(t *testing.T) {
 		done 2>&1 | grep -c 'each node of the array'`, "^2\n")
 }
 
+func TestSingleNodeStepsWithoutAgentsTellOfTheirCopiesOnce(t *testing.T) {
+	t.Parallel()
+	s := newCacheSite(t, coreutilsImage(t))
+	s.download(scheduler+`export SLURM_JOB_NUM_NODES=4
+		for steps in "7 1 1 1" "8 2 3 4 5"; do
+			set -- $steps; export SLURM_JOB_ID=$1; shift
+			for node; do job $node `+binary+` run --runtime builtin $IMAGE sh -c :; done 2>&1 | grep -c 'each node of the job' || :
+		done | xargs`, "0 1")
+}
+
 func TestShortJobsShareOneDownload(t *testing.T) {
 	j := newJobImage(t)
 	const scattered = `apptainer exec $IMAGE sh -c 'cat /data/[05]-1 /data/[27]-3 >/dev/null && echo read'`

@@ -7,6 +7,7 @@ import (
 	"io"
 	"log/slog"
 	"os"
+	"strconv"
 	"strings"
 	"sync/atomic"
 
@@ -39,28 +40,41 @@ func (s *start) fallback(img *image.Image) string {
 	case s.agentErr != nil && s.IsInApptainersCache(img.Resolved): // no index would have saved a download
 		return ""
 	case img.Fallback == "" && s.reason == oneNode:
-		return s.repeatedInArray(img)
+		return s.repeatedOnNodes(img)
 	}
 	return img.Fallback
 }
 
-// repeatedInArray returns a sentence for the second node without an agent that downloads an image for a job array, and otherwise "".
-func (s *start) repeatedInArray(img *image.Image) string {
-	array := jobswarm.ArrayJob(os.Getenv)
-	if array == "" || s.ref.IsLocal() || s.nodesShareLayers() || !s.needsSource(img) {
+// repeatedOnNodes returns a sentence for the second node without an agent that downloads an image for a job array, or for a job's
+// single-node steps, and otherwise "".
+func (s *start) repeatedOnNodes(img *image.Image) string {
+	if !mayRunOnOtherNodes() || s.ref.IsLocal() || s.nodesShareLayers() || !s.needsSource(img) {
 		return ""
 	}
-	subject := fmt.Sprintln("array", array, img.Resolved.Digest)
+	array := jobswarm.ArrayJob(os.Getenv)
+	subject := fmt.Sprintln("array", cmp.Or(array, s.launch.Job), img.Resolved.Digest)
 	isFirstOnNode := countStart(s.options.Store, subject) == 0
 	if !isFirstOnNode {
 		return ""
 	}
-	isToTell := jobswarm.ClaimRepeatInArray(subject)
+	var whole string
+	var isToTell bool
+	if array != "" {
+		whole, isToTell = "array", jobswarm.ClaimRepeatInArray(subject)
+	} else {
+		whole, isToTell = "job", jobswarm.ClaimRepeat(s.launch, subject)
+	}
 	if !isToTell {
 		return ""
 	}
-	return "each node of the array downloads " + s.name + " or the parts that it reads, because they have no agents or shared cache; " +
+	return "each node of the " + whole + " downloads " + s.name + " or the parts that it reads, because they have no agents or shared cache; " +
 		"to avoid that, pull it once, and start the SIF"
+}
+
+// mayRunOnOtherNodes reports whether the job or array of a single-node launch may have tasks elsewhere.
+func mayRunOnOtherNodes() bool {
+	nodes, _ := strconv.Atoi(os.Getenv("SLURM_JOB_NUM_NODES"))
+	return nodes > 1 || jobswarm.InArray() || launch.Environment(os.Environ()).InnerFluxJob() != ""
 }
 
 // nodesShareLayers reports whether the layers go to a cache of Apptainer's that other nodes can read.
@@ -110,7 +124,7 @@ func (s *start) needsSource(img *image.Image) bool {
 
 // repeatedPull returns a sentence if another task of a step or an array without agents has downloaded the same image for a file, and otherwise "".
 func (s *start) repeatedPull(img *image.Image) string {
-	hasOtherTasks := len(s.launch.Nodes) > 0 || jobswarm.InArray()
+	hasOtherTasks := len(s.launch.Nodes) > 0 || mayRunOnOtherNodes()
 	couldShare := s.Config.Run.Share && hasOtherTasks && !s.ref.IsLocal()
 	if !couldShare || !s.Pulls || s.hasAgent() || !s.needsSource(img) {
 		return ""
@@ -119,7 +133,7 @@ func (s *start) repeatedPull(img *image.Image) string {
 		return agentFailed(s.name, errAgentStopped)
 	}
 	if len(s.launch.Nodes) == 0 {
-		return s.repeatedInArray(img)
+		return s.repeatedOnNodes(img)
 	}
 	isFirst := jobswarm.ClaimFirst(s.launch, fmt.Sprintln("pull", s.launch.Step, img.Resolved.Digest))
 	if isFirst {

@@ -57,6 +57,12 @@ func ClaimFallback(l launch.Launch, subject string) bool {
 // ClaimFirst reports whether this task is known to be the first of its job to do something. If the home directory is read-only, none is.
 func ClaimFirst(l launch.Launch, subject string) bool { return claim(l, subject) == nil }
 
+// ClaimRepeat reports whether this task is known to be the second of its job to do something.
+func ClaimRepeat(l launch.Launch, subject string) bool {
+	isRepeat := errors.Is(claim(l, subject), fs.ErrExist)
+	return isRepeat && ClaimFirst(l, subject+"repeated")
+}
+
 // claim returns fs.ErrExist if another task of the job has claimed subject.
 func claim(l launch.Launch, subject string) error {
 	link, err := jobFile(l.Job, inRun(os.Getenv, subject), ".notice")
