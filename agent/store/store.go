@@ -77,7 +77,7 @@ type Store struct {
 	slots chan struct{} // semaphore that limits concurrent writes
 
 	mapsWrites  bool        // see write.go
-	followsDisk bool        // no quota is configured
+	followsDisk bool        // no quota is configured, and the store is not in memory
 	sharesDisk  bool        // see shared_disk.go
 	sharedDirs  []string    // a disk with one of these is not the store's own
 	manualGC    atomic.Bool // see GCOptions.Manual
@@ -189,8 +189,8 @@ func (s *Store) initialize(o Options) error {
 	if o.Quota <= 0 {
 		s.quota.Store(DefaultQuota(s.dir, s.fs, s.used().Load()))
 	}
-	s.followsDisk = o.Quota <= 0 && !o.Private && !s.fs.Memory
-	s.sharesDisk = s.followsDisk && os.Geteuid() != 0
+	hasDefaultQuota := o.Quota <= 0 && !o.Private
+	s.followsDisk, s.sharesDisk = hasDefaultQuota && !s.fs.Memory, hasDefaultQuota && os.Geteuid() != 0
 	return nil
 }
 

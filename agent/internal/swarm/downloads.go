@@ -22,8 +22,11 @@ type download struct {
 // isAwaited reports whether a job is still waiting for its download.
 func isAwaited(j *Job) bool { return j.space.awaitsDownload() && !j.Progress.Done() }
 
-// add records a job's blobs, and lets only those that a job is waiting for take the disk's last space. If the job is to download
-// all of them, add fails unless they fit.
+// isVitalDownload reports whether a scheduler's job fails without its download.
+func isVitalDownload(j *Job) bool { return isAwaited(j) && j.space.isVital() }
+
+// add records a job's blobs, and lets only vital downloads take the disk's last space. If the job is to download all of its blobs, add
+// fails unless they fit.
 func (d *downloads) add(j *Job, downloadsAll bool) error {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -37,36 +40,40 @@ func (d *downloads) add(j *Job, downloadsAll bool) error {
 	own, st := d.jobs[j], j.swarm.o.Store
 	st.SetOptional(own.blobs, true)
 	for other, theirs := range d.jobs {
-		if isAwaited(other) {
+		if isVitalDownload(other) {
 			st.SetOptional(theirs.blobs, false)
 		}
 	}
 	if own.isAdmitted || !downloadsAll {
 		return nil
 	}
-	if err := st.CheckDisk(own.blobs, d.promised()...); err != nil {
+	comesFirst := isAwaited
+	if isVitalDownload(j) {
+		comesFirst = isVitalDownload
+	}
+	if err := st.CheckDisk(own.blobs, d.admitted(comesFirst)...); err != nil {
 		return err
 	}
 	own.isAdmitted = true
-	if isAwaited(j) && j.space.isVital() {
+	if isVitalDownload(j) {
 		d.stopThoseInTheWay()
 	}
 	return nil
 }
 
-// promised returns the blobs without which a job would fail.
-func (d *downloads) promised() (blobs []ztoc.BlobRef) {
+// admitted returns the blobs that are being downloaded for some of the jobs.
+func (d *downloads) admitted(isWanted func(*Job) bool) (blobs []ztoc.BlobRef) {
 	for j, dl := range d.jobs {
-		if dl.isAdmitted && isAwaited(j) && j.space.isVital() {
+		if dl.isAdmitted && isWanted(j) {
 			blobs = append(blobs, dl.blobs...)
 		}
 	}
 	return blobs
 }
 
-// stopThoseInTheWay ends the background downloads that do not fit beside the promised ones. Their jobs go on, and fetch what they read.
+// stopThoseInTheWay ends the background downloads that do not fit beside the vital ones. Their jobs go on, and fetch what they read.
 func (d *downloads) stopThoseInTheWay() {
-	coming := d.promised()
+	coming := d.admitted(isVitalDownload)
 	for j, dl := range d.jobs {
 		if !dl.isAdmitted || !j.Progress.Done() {
 			continue
