@@ -121,6 +121,11 @@ func (a *Agent) ReadWait(_ context.Context, c control.Caller, q control.ReadWait
 	return a.swarm.ReadWait(c, q)
 }
 
+// OwnWait records the wait of a command that stages nothing.
+func (a *Agent) OwnWait(ctx context.Context, c control.Caller, q control.OwnWaitRequest) error {
+	return a.swarm.OwnWait(ctx, c, q)
+}
+
 // FirstRead records when a program first read from a job's mount.
 func (a *Agent) FirstRead(_ context.Context, c control.Caller, q control.FirstReadRequest) error {
 	return a.swarm.FirstRead(c, q)

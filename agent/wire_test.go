@@ -26,6 +26,7 @@ func TestWireControl(t *testing.T) {
 	wiretest.Message[control.RecordsEvent](t, "control-RecordsEvent")
 	wiretest.Message[control.FirstReadRequest](t, "control-FirstReadRequest")
 	wiretest.Message[control.ReadWaitRequest](t, "control-ReadWaitRequest")
+	wiretest.Message[control.OwnWaitRequest](t, "control-OwnWaitRequest")
 	wiretest.Message[control.RemoveRequest](t, "control-RemoveRequest")
 	wiretest.Message[control.Error](t, "control-Error")
 }

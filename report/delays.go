@@ -374,7 +374,7 @@ func (e explainer) indexing(seconds float64) Delay {
 	if !found {
 		return e.unexplained("while node %s fetched and loaded the layer indexes")
 	}
-	d.Cause = "the layer indexes had to be fetched, and " + d.Cause
+	d.Cause = "the layer indexes or small layers had to be fetched, and " + d.Cause
 	return d
 }
 

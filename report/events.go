@@ -19,6 +19,9 @@ type Site struct {
 // Events are the hosts that got ready, in the columns of the study: pull_s is a host's own waiting, for the readiness that the strategy
 // names and then in reads, less Host.Overlap. new_bytes is what it did not have when the job asked.
 func Events(r *Report, s Site) (events []costmodel.Event) {
+	if r.Size == 0 && r.Asked != podsRunning { // only a wait or a note was recorded
+		return nil
+	}
 	strategy := "muster-" + string(r.Asked)
 	if r.isPull {
 		strategy = "muster-" + control.PartPull

@@ -161,7 +161,11 @@ func (r *Report) addSilent(stage control.Record, whys map[string]string) {
 		reported[h.Host] = true
 	}
 	for _, name := range hostNames(stage.Hosts) {
-		if !reported[name] {
+		switch {
+		case reported[name]:
+		case stage.WaitOnly && whys[name] == "":
+			r.Nodes--
+		default:
 			r.Silent = append(r.Silent, Silent{name, cmp.Or(whys[name], "it has no record of this stage")})
 		}
 	}

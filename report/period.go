@@ -212,7 +212,7 @@ func (c *Collector) Period(price float64) *Period {
 		images[image.Image] = image
 		p.add(run, price)
 		compareHosts(run, hosts)
-		if len(run) < run[0].Nodes {
+		if len(run) < run[0].Nodes && !run[0].WaitOnly {
 			p.Incomplete++
 		}
 	}

@@ -111,10 +111,15 @@ func (v *visit) addWait(phase string, s span) {
 
 func (v *visit) isReady() bool { return v.State.Phase == control.PhaseDone }
 
+// smallLayer is the size below which a layer gets no index, and is fetched whole.
+const smallLayer = 4 << 20
+
 // awaitedWholeImage reports whether the layers without an index were about all of the download.
 func (v *visit) awaitedWholeImage() bool {
 	complete, isComplete := v.State.At(control.PointReady + string(control.Complete))
-	return measured(v.Record).Unindexed != "" && isComplete && complete <= v.State.Took*5/4
+	hasOnlySmallLayers := v.Asked == control.Mounted && v.Layers > 0 && v.State.Total/int64(v.Layers) < smallLayer && 2*v.received() > v.State.Total
+	lacksIndex := measured(v.Record).Unindexed != "" || hasOnlySmallLayers
+	return lacksIndex && isComplete && complete <= v.State.Took*5/4
 }
 
 func (v *visit) reads() float64 { return max(v.Waits.Reads, 0).Seconds() }

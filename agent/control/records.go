@@ -42,6 +42,8 @@ type Record struct {
 	Step string `json:"step,omitempty"`
 	// Agentless says that the job's own processes fetched the image.
 	Agentless bool `json:"agentless,omitempty"`
+	// WaitOnly says that a command waited, and staged nothing. Those of the stage's nodes that did not wait have no record.
+	WaitOnly bool `json:"waitOnly,omitempty"`
 }
 
 // Work is what a host's time went into until it was as ready as asked. The times overlap.

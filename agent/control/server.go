@@ -138,6 +138,7 @@ var description = grpc.ServiceDesc{
 			return struct{}{}, s.Agent.FirstRead(ctx, c, q)
 		})},
 		{MethodName: "ReadWait", Handler: unary(serveReadWait)},
+		{MethodName: "OwnWait", Handler: unary(serveOwnWait)},
 		{MethodName: "Remove", Handler: unary(serveRemove)},
 	},
 	Streams: []grpc.StreamDesc{

@@ -27,7 +27,7 @@ func (sw *Swarm) Lease(ctx context.Context, c control.Caller, q control.StageReq
 		return err
 	}
 	request.Leased, request.OwnFiles, request.Condition, request.Wanted = true, true, q.Condition, q.Wanted
-	request.OwnCopy, request.ForCopy, request.IdleNodes = q.OwnCopy, q.ForCopy, min(max(q.IdleNodes, 0), planner.MaxHosts)
+	request.OwnCopy, request.ForCopy, request.IdleNodes = q.OwnCopy, q.ForCopy, idleNodesOf(q)
 	request.OwnCopyIsShared = q.OwnCopyIsShared
 	request.Resumed = q.Waited < 0 && len(q.Hosts) == 0 && sw.Resolver.HasStarted(request)
 	request.Outdated = sw.Resolver.ReplacedBy(request, q.LastUsed, q.LastUsedSince)
@@ -36,6 +36,8 @@ func (sw *Swarm) Lease(ctx context.Context, c control.Caller, q control.StageReq
 	}
 	return sw.lease(ctx, c, request, send)
 }
+
+func idleNodesOf(q control.StageRequest) int { return min(max(q.IdleNodes, 0), planner.MaxHosts) }
 
 // leaseCached leases an image only if this node has cached it. A user without access to the image must not be told whether the image is
 // cached, so leaseCached sends no progress, and reports every failure as a declined lease.

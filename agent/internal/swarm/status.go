@@ -9,6 +9,7 @@ import (
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/internal/swarm/history"
 	"github.com/muster-hpc/muster/agent/internal/swarm/progress"
+	"github.com/muster-hpc/muster/agent/internal/swarm/resolve"
 	"github.com/muster-hpc/muster/internal/sitepolicy"
 )
 
@@ -61,7 +62,7 @@ func (j *Job) whyNotShared() string {
 	peersSufficed := j.Progress.FromPeers.Load() > 0 && !j.Session.ExceedsShare()
 	switch {
 	case busy != "":
-		return fmt.Sprintf("node %s has downloaded data of the image again, because node %s was too busy with its jobs to send it; "+
+		return fmt.Sprintf("node %s has downloaded data of the image again, because node %s was too busy or too slow to send it; "+
 			"stage the image beforehand, or ask the administrator about agent.busy-cpu and agent.serve-others", j.swarm.o.Name, busy)
 	case isolation != "" && j.Progress.Cached.Load() < j.Session.Plan.Size && !peersSufficed:
 		return isolation
@@ -130,10 +131,15 @@ func (j *Job) summary() control.Record {
 			r.StartWait.Unindexed = q.Image
 		}
 	}
-	for _, h := range q.Hosts {
-		r.Hosts = append(r.Hosts, h.Name+"="+h.Addr)
-	}
+	r.Hosts = recordedHosts(q)
 	return r
+}
+
+func recordedHosts(q resolve.Request) (hosts []string) {
+	for _, h := range q.Hosts {
+		hosts = append(hosts, h.Name+"="+h.Addr)
+	}
+	return hosts
 }
 
 func (j *Job) saveHistory() {

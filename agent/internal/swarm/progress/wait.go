@@ -10,10 +10,10 @@ import (
 )
 
 // Limits of what callers can add to a record.
-const (
-	maxSpans  = 64
-	maxWaited = 24 * time.Hour
-)
+const maxSpans = 64
+
+// MaxWaited bounds the wait that a caller may claim.
+const MaxWaited = 24 * time.Hour
 
 // handoverTime is how long a scheduler may take to start a step after its prolog. After a longer gap, the job has done other work.
 const handoverTime = 3 * time.Second
@@ -163,7 +163,7 @@ func (t *Tracker) Release() {
 }
 
 func (t *Tracker) beginSpan(metric *telemetry.Waiting, name string, ago time.Duration) {
-	start := time.Since(t.Began) - min(ago, maxWaited)
+	start := time.Since(t.Began) - min(ago, MaxWaited)
 	if n := len(t.waits.spans); n > 0 {
 		start = max(start, t.waits.spans[n-1].End)
 	}

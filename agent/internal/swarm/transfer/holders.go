@@ -39,7 +39,7 @@ func (t *router) noteIfBusy(layer ztoc.Digest, to cluster.Route) {
 	}
 }
 
-// BusyPeer returns a node outside the job that was too busy to send a layer, if the registry has sent more than the other layers
+// BusyPeer returns a node outside the job that was too busy or too slow to send a layer, if the registry has sent more than the other layers
 // explain. Otherwise it returns "".
 func (s *Session) BusyPeer() (name string) {
 	explained := s.Plan.Size / 10

@@ -104,8 +104,12 @@ func (t *router) layerSources(ctx context.Context, n int, r ztoc.Range, f *fligh
 	l := policy.Layer{Resolvers: t.resolvers(n), Position: ancestry.Position, Turn: t.Plan.Me + int(t.turn.Add(1)%math.MaxInt16)}
 	_, l.Suspect = t.suspect.Load(b.Digest)
 	for _, h := range o.holders.Best() {
-		l.Holders = append(l.Holders, t.holderState(h, o.need))
+		state := t.holderState(h, o.need)
+		l.Holders = append(l.Holders, state)
 		t.noteIfBusy(b.Digest, holderRoute(h, o.need))
+		if state.Rate.Below(time.Now(), t.current(o.need).OfHolder()) {
+			t.busyPeers.Store(b.Digest, h.Name)
+		}
 	}
 	for _, p := range o.pulls {
 		l.Pulls = append(l.Pulls, t.pullState(p, o))

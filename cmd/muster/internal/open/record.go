@@ -2,6 +2,7 @@ package open
 
 import (
 	"cmp"
+	"context"
 	"crypto/rand"
 	"errors"
 	"fmt"
@@ -81,14 +82,44 @@ func (p Opener) RecordWaited(name string, waited launch.Waited, outcome error) {
 		}
 		record.Launch, record.record.ID, record.record.Hosts = l, id, l.Nodes // one stage for the whole step
 	}
-	switch {
-	case l.Job == "":
+	if l.Job == "" {
+		return
+	}
+	record.record.WaitOnly = true
+	switch err := p.recordAtAgent(record, outcome); {
+	case err == nil:
 	case origin.Unavailable(outcome):
 		record.failed(outcome)
 	default:
 		record.record.State.Offline = errors.Is(outcome, ErrUsedCache)
 		record.endStart(control.StartWait{}, "")
 	}
+}
+
+// recordAtAgent gives the waits of RecordWaited to the node's agent, where reports of a period find them.
+func (p Opener) recordAtAgent(s *soloRecord, outcome error) error {
+	if !p.UsesAgent() {
+		return control.ErrNoAgent
+	}
+	client, err := control.Dial(p.Config.Agent.Socket)
+	if err != nil {
+		return err
+	}
+	defer client.Close()
+	r, l := s.record, s.Launch
+	q := control.OwnWaitRequest{OtherTask: l.OtherTask, Offline: errors.Is(outcome, ErrUsedCache), Stage: control.StageRequest{
+		Job: r.Job, Image: r.Image, Step: r.Step, Revision: store.Key(r.ID), Waited: l.Lookup, CredentialHelper: l.ForHelper(),
+		IdleNodes: launch.Environment(os.Environ()).IdleNodes(),
+	}}
+	if len(r.Hosts) > 1 {
+		q.Stage.Hosts = r.Hosts
+	}
+	if origin.Unavailable(outcome) {
+		q.Unreachable = outcome.Error()
+	}
+	ctx, cancel := context.WithTimeout(context.Background(), lifecycle.MaxDelay)
+	defer cancel()
+	return client.OwnWait(ctx, q)
 }
 
 // claimOnNode reports whether this task is the first on its node to claim a subject.

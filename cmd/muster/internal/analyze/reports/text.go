@@ -81,8 +81,12 @@ const shownHosts = 24
 
 // outcome says what became of a report's image.
 func outcome(r *report.Report) string {
-	if r.Digest == "" && r.Size == 0 && r.Ready > 0 && hasBytes(r) && elapsed(r) == 0 { // only a note was recorded
+	hasNoImage := r.Digest == "" && r.Size == 0 && r.Ready > 0 && hasBytes(r)
+	switch {
+	case hasNoImage && elapsed(r) == 0: // only a note was recorded
 		return "took a slower route"
+	case hasNoImage:
+		return fmt.Sprintf("kept %s waiting for %s", units.Count(r.Ready, "node"), units.ExactSeconds(elapsed(r)))
 	}
 	return fmt.Sprintf("was %s on %d of %d nodes %s after the first began", r.Asked, r.Ready, r.Nodes, units.ExactSeconds(elapsed(r)))
 }
