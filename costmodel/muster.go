@@ -29,6 +29,8 @@ const (
 	seedRequests  = 12 // concurrent prefetch requests per seed
 	jobRequests   = 64 // and per job
 	indexBuilders = 2  // nodes that index each layer
+
+	backgroundRequests = 2 // that each seed keeps open beside a program's reads, at least
 )
 
 // A Plan holds the choices of muster's planner that affect time. Zero values mean its defaults.
@@ -105,7 +107,8 @@ func (s stage) startup() float64 { return s.newBytes * min(1, s.v[ParamTouched]+
 // miss, until the background fetch has completed the image.
 func (s stage) indexed(profiled float64) start {
 	misses := s.newBytes * s.v[ParamTouched] * (1 - profiled) / missBytes
-	onDemand := s.transfer(s.startup(), true, false) + misses*(s.v[ParamLatency]+missBytes/s.v[ParamResponse])
+	missRate := min(s.v[ParamResponse], s.v[ParamOrigin]/float64(1+backgroundRequests*s.seeds())) // one request's share of a full link
+	onDemand := s.transfer(s.startup(), true, false) + misses*(s.v[ParamLatency]+missBytes/missRate)
 	whole := math.Hypot(s.network(s.newBytes, true), s.local(s.newBytes, false)+s.read()) - s.read() // the program reads meanwhile
 	return start{
 		seconds: s.fixed() + indexRequests*s.v[ParamLatency] + min(onDemand, whole),
