@@ -204,7 +204,7 @@ func (e explainer) causeOf(phase string, seconds float64) Delay {
 	}
 	needsCredentials := phase == phaseRequest || phase == phaseResolve
 	if needsCredentials && e.most(func(v *visit) float64 { return measured(v.Record).CredentialHelper.Seconds() }) >= enough*seconds {
-		return Delay{Kind: causeHelper, Cause: "your credential helper was slow", Remedy: "time the docker-credential program that your auth file names"}
+		return Delay{Kind: causeHelper, Cause: "your credential helper was slow", Remedy: "have it cache its token, or store the credentials in your auth file"}
 	}
 	switch phase {
 	case phaseRequest:

@@ -394,12 +394,12 @@ func (s *Store) WouldFitOnEmptyDisk(size int64) bool {
 func (s *Store) GrowFor(size, taken int64) bool {
 	_, free := s.diskSpace()
 	isAvailable := taken+withMetadata(size)+fullDiskRoom <= s.Used()+free // as in DiskShortage
-	return isAvailable && s.GrowForLazyStart(size, taken)
+	return isAvailable && s.GrowAsOnEmptyDisk(size, taken)
 }
 
-// GrowForLazyStart is GrowFor for an image that need not fit in the available space. An agent that has started on the empty disk has
-// that quota too.
-func (s *Store) GrowForLazyStart(size, taken int64) bool {
+// GrowAsOnEmptyDisk is GrowFor for images that need not fit in the available space, such as those of lazy starts. An agent that has
+// started on the empty disk has that quota too.
+func (s *Store) GrowAsOnEmptyDisk(size, taken int64) bool {
 	needed := taken + withMetadata(size)
 	if s.sharesDisk || needed <= s.Quota() || !s.WouldFitOnEmptyDisk(taken+size) {
 		return false

@@ -83,7 +83,7 @@ func TestDefaultQuotaGrowsForAJob(t *testing.T) {
 			t.Errorf("%+v: with 160 MiB free, the quota is %d", row, s.Quota())
 		}
 	}
-	if s.GrowForLazyStart(210<<20, 0) || !s.GrowForLazyStart(170<<20, 0) || s.Quota() < 170<<20 {
+	if s.GrowAsOnEmptyDisk(210<<20, 0) || !s.GrowAsOnEmptyDisk(170<<20, 0) || s.Quota() < 170<<20 {
 		t.Errorf("after lazy starts of over and under half the disk, the quota is %d", s.Quota())
 	}
 }

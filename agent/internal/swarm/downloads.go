@@ -2,6 +2,7 @@ package swarm
 
 import (
 	"maps"
+	"slices"
 
 	"github.com/muster-hpc/muster/internal/await"
 	"github.com/muster-hpc/muster/ztoc"
@@ -22,6 +23,15 @@ type download struct {
 // isAwaited reports whether a job is still waiting for its download.
 func isAwaited(j *Job) bool { return j.space.awaitsDownload() && !j.Progress.Done() }
 
+func hasStoppedStaging(j *Job) bool {
+	select {
+	case <-j.finished:
+		return true
+	default:
+		return j.ctx.Err() != nil
+	}
+}
+
 // isVitalDownload reports whether a scheduler's job fails without its download.
 func isVitalDownload(j *Job) bool { return isAwaited(j) && j.space.isVital() }
 
@@ -30,7 +40,7 @@ func isVitalDownload(j *Job) bool { return isAwaited(j) && j.space.isVital() }
 func (d *downloads) add(j *Job, downloadsAll bool) error {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	maps.DeleteFunc(d.jobs, func(other *Job, _ *download) bool { return other.ctx.Err() != nil || other.Session.Complete() })
+	maps.DeleteFunc(d.jobs, func(other *Job, _ *download) bool { return hasStoppedStaging(other) || other.Session.Complete() })
 	if d.jobs == nil {
 		d.jobs = map[*Job]*download{}
 	}
@@ -38,12 +48,14 @@ func (d *downloads) add(j *Job, downloadsAll bool) error {
 		d.jobs[j] = &download{blobs: j.space.blobs()}
 	}
 	own, st := d.jobs[j], j.swarm.o.Store
-	st.SetOptional(own.blobs, true)
+	var vital []ztoc.BlobRef
 	for other, theirs := range d.jobs {
 		if isVitalDownload(other) {
-			st.SetOptional(theirs.blobs, false)
+			vital = append(vital, theirs.blobs...)
 		}
 	}
+	st.SetOptional(vital, false)
+	st.SetOptional(slices.DeleteFunc(slices.Clone(own.blobs), func(b ztoc.BlobRef) bool { return slices.Contains(vital, b) }), true)
 	if own.isAdmitted || !downloadsAll {
 		return nil
 	}
@@ -71,11 +83,12 @@ func (d *downloads) admitted(isWanted func(*Job) bool) (blobs []ztoc.BlobRef) {
 	return blobs
 }
 
-// stopThoseInTheWay ends the background downloads that do not fit beside the vital ones. Their jobs go on, and fetch what they read.
+// stopThoseInTheWay ends the downloads that do not fit beside the vital ones. A running job goes on and fetches what it reads, a command
+// falls back, and a stage outside jobs fails.
 func (d *downloads) stopThoseInTheWay() {
 	coming := d.admitted(isVitalDownload)
 	for j, dl := range d.jobs {
-		if !dl.isAdmitted || !j.Progress.Done() {
+		if !dl.isAdmitted || isVitalDownload(j) {
 			continue
 		}
 		if err := j.swarm.o.Store.CheckDisk(dl.blobs, coming...); err != nil {

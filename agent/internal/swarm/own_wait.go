@@ -1,6 +1,7 @@
 package swarm
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"time"
@@ -18,7 +19,7 @@ func (sw *Swarm) OwnWait(ctx context.Context, c control.Caller, q control.OwnWai
 	clock, began := history.Now(), time.Now().Add(-took).Round(0)
 	q.Stage.UID, q.Stage.Here, q.Stage.Announce = -1, true, false
 	request, err := sw.RequestOf(ctx, c, q.Stage)
-	if err != nil {
+	if err := cmp.Or(err, ctx.Err()); err != nil { // a caller that has given up keeps the record itself
 		return err
 	}
 	var account timeshare.Account

@@ -213,7 +213,7 @@ func (s *space) reserve() error {
 	case s.isVital() && s.awaitsDownload():
 		st.GrowFor(p.Size, 0)
 	case s.isVital():
-		st.GrowForLazyStart(p.Size, 0)
+		st.GrowAsOnEmptyDisk(p.Size, 0)
 	}
 	if err := j.swarm.checkQuota(j, p); err != nil {
 		return err
@@ -228,10 +228,8 @@ func (s *space) reserve() error {
 	// Remove unused images until the reservation fits. When there is nothing left to remove, try once more, because another job may just have
 	// freed space.
 	for freed := true; freed && errors.Is(err, store.ErrNoSpace); {
-		freed = j.swarm.freeIdleSpace() || s.reclaimFor(err) || s.awaitOwnCommand() || s.growFor(err, st.GrowFor) || s.unreserveOutsideJobs(err)
-		if !freed && !s.awaitsDownload() {
-			freed = s.growFor(err, st.GrowForLazyStart)
-		}
+		freed = j.swarm.freeIdleSpace() || s.reclaimFor(err) || s.awaitOwnCommand() || s.growFor(err, st.GrowFor) || s.unreserveOutsideJobs(err) ||
+			s.growFor(err, st.GrowAsOnEmptyDisk) // lazy starts may never fill their reservations, and checkDisk tells whether a download fits
 		s.evictUserCaches(blobs)
 		s.reserved, err = st.Reserve(blobs)
 	}

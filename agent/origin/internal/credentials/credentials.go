@@ -125,9 +125,8 @@ func run(ctx context.Context, stdin, name string, args ...string) ([]byte, error
 	cmd := exec.CommandContext(ctx, name, args...)
 	cmd.Env = jobenv.Original() // the user's program gets the user's original environment
 	cmd.Stdin, cmd.WaitDelay = strings.NewReader(stdin), 200*time.Millisecond
-	credhelper.Running.Start()
+	defer credhelper.Begin()()
 	out, err := cmd.Output()
-	credhelper.Running.Stop()
 	if cmd.ProcessState != nil && cmd.ProcessState.Success() {
 		err = nil // it may have started a daemon, such as gpg-agent, that holds the pipe
 	}

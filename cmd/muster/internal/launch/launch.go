@@ -11,8 +11,6 @@ import (
 	"strings"
 	"time"
 
-	"github.com/muster-hpc/muster/internal/credhelper"
-
 	"github.com/muster-hpc/muster/cmd/muster/internal/cli/input"
 	"github.com/muster-hpc/muster/internal/jobenv"
 	"github.com/muster-hpc/muster/jobhooks"
@@ -37,12 +35,9 @@ type Waited struct {
 	OtherTask time.Duration // for another task's download into Apptainer's cache
 	// OtherNodes is the time until the step's nodes had met to share the download.
 	OtherNodes time.Duration `json:",omitempty"`
-	// Helper is the part of Lookup in which the wrapper's credential helper ran.
+	// Helper is the part of Lookup in which the wrapper's credential helper ran, for credhelper.Inherit.
 	Helper time.Duration `json:",omitempty"`
 }
-
-// ForHelper returns how long the task has waited for credential helpers, in this process or in the wrapper.
-func (w Waited) ForHelper() time.Duration { return max(w.Helper, credhelper.Running.Elapsed()) }
 
 // Total returns the sum of the waits.
 func (w Waited) Total() time.Duration { return w.Lookup + w.OtherTask + w.OtherNodes }

@@ -16,6 +16,7 @@ import (
 	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/cmd/muster/internal/config/registries"
 	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
+	"github.com/muster-hpc/muster/internal/credhelper"
 	"github.com/muster-hpc/muster/internal/outage"
 	"github.com/muster-hpc/muster/internal/sitepolicy"
 	"github.com/muster-hpc/muster/ztoc"
@@ -205,7 +206,7 @@ func (s *start) copyFromAgent(ctx context.Context, cachedOnly bool) (_ ztoc.Dige
 		Condition: control.LeaseCondition{CachedOnly: cachedOnly},
 	}
 	if s.Pulls {
-		q.Job, q.Waited, q.CredentialHelper = s.launch.Job, s.launch.Lookup, s.launch.ForHelper()
+		q.Job, q.Waited, q.CredentialHelper = s.launch.Job, s.launch.Lookup, credhelper.Elapsed()
 	}
 	room := o.Store.Room()
 	options := image.Options{Store: o.Store, Platform: o.Platform, Patience: o.Patience, Progress: o.Progress, Log: debugOnly(o.Log)}

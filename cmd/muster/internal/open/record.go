@@ -20,6 +20,7 @@ import (
 	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
 	"github.com/muster-hpc/muster/cmd/muster/internal/lifecycle"
 	"github.com/muster-hpc/muster/cmd/muster/internal/open/jobswarm"
+	"github.com/muster-hpc/muster/internal/credhelper"
 	"github.com/muster-hpc/muster/internal/stopwatch"
 )
 
@@ -108,7 +109,7 @@ func (p Opener) recordAtAgent(s *soloRecord, outcome error) error {
 	defer client.Close()
 	r, l := s.record, s.Launch
 	q := control.OwnWaitRequest{OtherTask: l.OtherTask, Offline: errors.Is(outcome, ErrUsedCache), Stage: control.StageRequest{
-		Job: r.Job, Image: r.Image, Step: r.Step, Revision: store.Key(r.ID), Waited: l.Lookup, CredentialHelper: l.ForHelper(),
+		Job: r.Job, Image: r.Image, Step: r.Step, Revision: store.Key(r.ID), Waited: l.Lookup, CredentialHelper: credhelper.Elapsed(),
 		IdleNodes: launch.Environment(os.Environ()).IdleNodes(),
 	}}
 	if len(r.Hosts) > 1 {

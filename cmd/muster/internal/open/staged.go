@@ -20,6 +20,7 @@ import (
 	"github.com/muster-hpc/muster/cmd/muster/internal/container/apptainer"
 	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
 	"github.com/muster-hpc/muster/cmd/muster/internal/open/jobswarm"
+	"github.com/muster-hpc/muster/internal/credhelper"
 	"github.com/muster-hpc/muster/internal/hostpath"
 	"github.com/muster-hpc/muster/internal/outage"
 	"github.com/muster-hpc/muster/internal/sitepolicy"
@@ -201,7 +202,7 @@ func (s *start) fromAgent(ctx context.Context, way route) (*image.Image, func(),
 	if err != nil {
 		return nil, nil, err
 	}
-	q.Waited, q.CredentialHelper, q.Wanted = s.launch.Lookup, s.launch.ForHelper(), s.Wanted
+	q.Waited, q.CredentialHelper, q.Wanted = s.launch.Lookup, credhelper.Elapsed(), s.Wanted
 	if way == agentWithStep {
 		q.Hosts, q.Revision = s.launch.Nodes, revisionOf(s.launch, s.ref, o.Platform, s.version)
 	}

@@ -27,6 +27,7 @@ import (
 	"github.com/muster-hpc/muster/cmd/muster/internal/container/apptainer"
 	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
 	"github.com/muster-hpc/muster/cmd/muster/internal/open"
+	"github.com/muster-hpc/muster/internal/credhelper"
 	"github.com/muster-hpc/muster/internal/sitepolicy"
 	"github.com/muster-hpc/muster/lazyfs/tree"
 	"github.com/muster-hpc/muster/ztoc"
@@ -190,6 +191,7 @@ func Convert(ctx context.Context, opener open.Opener, argument string, notes io.
 	if err := decode(argument, &v); err != nil {
 		return err
 	}
+	credhelper.Inherit(v.Waited.Helper)
 	opener = v.Source.withCache(opener)
 	opener.Notify, opener.Pulls, opener.Confirmed, opener.Waited = open.PrintTo(os.Stdout), !v.Background, v.Confirmed, v.Waited
 	applyLimits(opener.Config, v.Source.Limits)

@@ -17,6 +17,7 @@ import (
 	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
 	"github.com/muster-hpc/muster/cmd/muster/internal/lifecycle"
 	"github.com/muster-hpc/muster/cmd/muster/internal/open"
+	"github.com/muster-hpc/muster/internal/credhelper"
 	"github.com/muster-hpc/muster/internal/errtext"
 	"github.com/muster-hpc/muster/internal/outage"
 	"github.com/muster-hpc/muster/lazyfs/tree"
@@ -54,6 +55,7 @@ type server struct {
 func Serve(ctx context.Context, opener open.Opener, args []string, p tree.Presentation, notes io.Writer) error {
 	s := &server{launch: launch.Current()}
 	err := errors.Join(decode(args[0], &s.view), decode(args[1], &s.launch.Waited))
+	credhelper.Inherit(s.launch.Helper)
 	if err != nil {
 		return err
 	}

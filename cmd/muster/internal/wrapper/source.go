@@ -20,6 +20,7 @@ import (
 	"github.com/muster-hpc/muster/cmd/muster/internal/container/apptainer"
 	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
 	"github.com/muster-hpc/muster/cmd/muster/internal/open"
+	"github.com/muster-hpc/muster/internal/credhelper"
 	"github.com/muster-hpc/muster/internal/outage"
 	"github.com/muster-hpc/muster/ztoc"
 )
@@ -108,7 +109,7 @@ func (c *call) openCache() apptainer.Cache {
 // without a cache, the source has no entry.
 func (c *call) lookUp(ctx context.Context, cache apptainer.Cache) (source, error) {
 	began := time.Now()
-	defer func() { c.waited.Lookup, c.waited.Helper = c.waited.Lookup+time.Since(began), c.waited.ForHelper() }()
+	defer func() { c.waited.Lookup, c.waited.Helper = c.waited.Lookup+time.Since(began), credhelper.Elapsed() }()
 	s := c.newSource(c.ImageArg())
 	s.Entry.Cache = cache
 	repo, err := c.opener.Repository(s.URI)

@@ -325,7 +325,7 @@ func WriteCSV(w io.Writer, all []*report.Report, experiment, instance string) er
 		events = append(events, report.Events(r, site)...)
 	}
 	if len(events) == 0 {
-		return input.Errorf("no node became ready, so there is nothing to export")
+		return input.Errorf("no node became ready after fetching or mounting an image, so there is nothing to export")
 	}
 	return costmodel.WriteEvents(w, events)
 }

@@ -17,6 +17,7 @@ import (
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
+	"github.com/muster-hpc/muster/internal/credhelper"
 )
 
 const (
@@ -70,7 +71,7 @@ func beginEarlier(r control.Record, waited launch.Waited) control.Record {
 		return r
 	}
 	w := *r.StartWait
-	r.StartWait, w.CredentialHelper = &w, waited.ForHelper()
+	r.StartWait, w.CredentialHelper = &w, credhelper.Elapsed()
 	if d > 0 && len(w.Spans) > 0 {
 		earlier := []control.Phase{
 			{Name: control.PartResolve, End: waited.Lookup},

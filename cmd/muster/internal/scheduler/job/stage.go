@@ -89,7 +89,7 @@ func (a Stager) request(ctx context.Context, j jobhooks.Job, secret map[string]s
 		Job: j.Stage(), Image: j.Image, Hosts: j.Hosts, Ready: j.Ready, UID: int64(j.UID), GID: int64(j.GID),
 		Here: true, Secret: secret, Revision: j.Revision, OwnFiles: a.SharedDir, Step: a.Step, Waited: time.Since(a.Since),
 	}
-	q.ForStep, q.CredentialHelper = a.ForStep, credhelper.Running.Elapsed()
+	q.ForStep, q.CredentialHelper = a.ForStep, credhelper.Elapsed()
 	report, err := a.Client.Stage(ctx, q, func(e control.StageEvent) {
 		for _, h := range e.Hosts {
 			o.Mount, o.Ready, o.Offline, o.Fallback = h.Mount, h.Ready, h.Offline, h.Fallback
