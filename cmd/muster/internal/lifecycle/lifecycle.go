@@ -38,6 +38,8 @@ type Image struct {
 	*image.Image
 	Cache *store.Store
 	Leave func() // stops sharing the image with the agent or other nodes; nil if the image is not shared
+	// FinishRecord, if not nil, saves for reports what was fetched.
+	FinishRecord func()
 	// IsStoredElsewhere, if not nil, reports whether all layers are in one of the user's other caches.
 	IsStoredElsewhere func() bool
 	// IsCopy, if not nil, reports whether the layers need not stay in Cache after this job.
@@ -140,6 +142,9 @@ func (i *Image) Close() error {
 	defer i.Cache.Close()
 	if i.Leave != nil {
 		defer i.Leave()
+	}
+	if i.FinishRecord != nil { // first, because the scheduler may soon kill this process
+		i.FinishRecord()
 	}
 	if i.finish != nil {
 		i.finish()

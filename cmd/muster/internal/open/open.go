@@ -155,6 +155,9 @@ func (p Opener) own(img *image.Image, l *launch.Launch, o image.Options, leave f
 		Image: img, Cache: o.Store, Leave: leave,
 		IsStoredElsewhere: func() bool { return p.IsInApptainersCache(img.Resolved) },
 	}
+	if p.solo != nil && p.solo.image != nil {
+		owned.FinishRecord = p.solo.Finish
+	}
 	pulledAlone := leave == nil && img.Pulled()
 	if l == nil && o.Export || l != nil && (l.IsFirstNode() || pulledAlone) {
 		owned.Publish(p.destinations(img.Resolved, o.IndexLocation))

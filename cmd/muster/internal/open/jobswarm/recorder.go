@@ -21,6 +21,7 @@ type Recorder struct {
 	mu            sync.Mutex // mu guards the fields below, and is held while the records are saved.
 	waited, saved time.Duration
 	lastRead      time.Time
+	hasSaved      bool
 }
 
 // Save writes the records.
@@ -42,6 +43,19 @@ func (r *Recorder) Save() {
 		}
 	}
 	saveRecords(r.Launch, records)
+	r.hasSaved = r.hasSaved || len(records) > 0
+}
+
+// Finish brings the records up to date if they have been saved. Like ReadWait, it returns after a short timeout.
+func (r *Recorder) Finish() {
+	lifecycle.WaitBriefly(func() {
+		r.mu.Lock()
+		hasSaved := r.hasSaved
+		r.mu.Unlock()
+		if hasSaved {
+			r.Save()
+		}
+	})
 }
 
 // ReadWait adds to the total time that reads have waited for data. It saves the records only if the total has grown by at least one second
