@@ -182,8 +182,14 @@ func (c *call) startShared(ctx context.Context, file string) error {
 	if err != nil {
 		return err
 	}
-	return c.mount(ctx, view{Source: source{URI: file}, Alias: alias, FileVersion: version, StagedOnly: true, Silent: c.isSet("silent")})
+	err = c.mount(ctx, view{Source: source{URI: file}, Alias: alias, FileVersion: version, StagedOnly: true, Silent: c.isSet("silent")})
+	if now, _ := versionOf(file); now != version && !sitepolicy.IsRefusal(err) {
+		return errors.Join(err, c.tellUnshared(file, errChangedDuringStart, "do not replace, link, touch or chmod it while jobs start"))
+	}
+	return err
 }
+
+var errChangedDuringStart = errors.New("it or its attributes changed during the start")
 
 // tellUnshared warns a job that it does not share a file, and returns cause.
 func (c *call) tellUnshared(file string, cause error, remedy string) error {
