@@ -404,6 +404,8 @@ func (e explainer) bottleneck(seconds float64) (_ Delay, found bool) {
 		return pausedAgentDelay(paused), true
 	case writer.Work.Write.Seconds() >= enough*seconds:
 		return Delay{Kind: CauseDisk, Cause: slowDiskCause(writer.State.Host), Remedy: remedies[CauseDisk]}, true
+	case slowSender(e.r.Hosts, seconds) != "":
+		return Delay{Kind: CauseLink, Cause: slowSenderCause(slowSender(e.r.Hosts, seconds)), Remedy: remedies[CauseLink]}, true
 	case allLinks && middle(e.r.Hosts).busy < busyHost:
 		return slowLinks(e.r), true
 	case isFetcherSlow && fetcher.Work.Busy < busyHost:

@@ -68,6 +68,8 @@ func (e explainer) readSource() string {
 		return sourcePaused + paused
 	case writer.Waits.Work.Write.Seconds() >= max(slowStart, r.Reads.Seconds*3/4): // other jobs' writes count too
 		return sourceDisk + writer.State.Host
+	case slowSender(hosts, r.Reads.Seconds) != "":
+		return sourceLink + slowSender(hosts, r.Reads.Seconds)
 	case areLinksSlow(hosts, r.Reads.Seconds), allLinks && mayBeOwnLink:
 		return sourceLinks
 	case mayBeOwnLink && behindLink == "":
@@ -140,7 +142,11 @@ func readDelay(r *Report, by route) []Delay {
 		Cause: "the job read files that still had to come from the " + r.Reads.Source,
 	}
 	if node, isLink := strings.CutPrefix(r.Reads.Source, sourceLink); isLink {
-		d.Kind, d.Cause, d.Remedy = CauseLink, "the job read files that had not arrived, and "+slowLinkCause(node), remedies[CauseLink]
+		cause := slowLinkCause(node)
+		if node == slowSender(r.Hosts, r.Reads.Seconds) {
+			cause = slowSenderCause(node)
+		}
+		d.Kind, d.Cause, d.Remedy = CauseLink, "the job read files that had not arrived, and "+cause, remedies[CauseLink]
 		return []Delay{d}
 	}
 	if node, isDisk := strings.CutPrefix(r.Reads.Source, sourceDisk); isDisk {
