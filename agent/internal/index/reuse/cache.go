@@ -33,7 +33,9 @@ func Cached(st *store.Store, ref origin.Reference, before ztoc.Digest, resolved 
 			list = append(list, versionOf(st, r, img))
 		}
 	}
+	var read int
 	for r := range st.Versions(ref.String()) {
+		read++ // also later versions, of which there may be any number
 		add(r)
 		for _, donor := range r.Donors { // after a long series of rebuilds, the complete version is an old one
 			for owner := range st.ImagesWithLayer(donor.Digest) {
@@ -42,7 +44,7 @@ func Cached(st *store.Store, ref origin.Reference, before ztoc.Digest, resolved 
 			}
 		}
 		hasEnough := len(list) >= minListed && slices.ContainsFunc(list, Version.isComplete)
-		if hasEnough || len(examined) >= maxExamined {
+		if hasEnough || max(read, len(examined)) >= maxExamined {
 			break
 		}
 	}
