@@ -49,6 +49,7 @@ type file struct {
 	writing    sync.Mutex // held during a pwrite
 	drops      atomic.Int64
 	isOptional atomic.Bool // see SetOptional
+	held       atomic.Pointer[heldSpace]
 }
 
 // Blob opens the cached part of a blob, and creates an empty blob if there is none. It returns ErrNoSpace if even that

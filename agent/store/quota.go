@@ -77,7 +77,7 @@ func (s *Store) capacity() int64 {
 	if unix.Statfs(s.dir, &disk) != nil || disk.Blocks == 0 { // a file system without a size limit reports no blocks
 		return s.Quota()
 	}
-	return min(s.Quota(), s.used().Load()+int64(disk.Bavail)*disk.Bsize)
+	return min(s.Quota(), s.used().Load()+s.held.Load()+int64(disk.Bavail)*disk.Bsize)
 }
 
 // retryIfFull calls write. If the disk is full, retryIfFull evicts data and calls write again. It retries even if nothing was left to

@@ -52,7 +52,7 @@ func (s *Store) diskSpace() (size, free int64) {
 	if err := unix.Statfs(s.dir, &disk); err != nil || disk.Blocks == 0 {
 		return 0, 0
 	}
-	return int64(disk.Blocks-disk.Bfree+disk.Bavail) * disk.Bsize, int64(disk.Bavail) * disk.Bsize
+	return int64(disk.Blocks-disk.Bfree+disk.Bavail) * disk.Bsize, int64(disk.Bavail)*disk.Bsize + s.held.Load()
 }
 
 // leaveRoom evicts unused items for which mayEvict is true, until the store is within its idleLimit with coming more bytes. It returns

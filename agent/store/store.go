@@ -76,11 +76,12 @@ type Store struct {
 	usage usagePage     // mapped until the store is closed and has no handles
 	slots chan struct{} // semaphore that limits concurrent writes
 
-	mapsWrites  bool        // see write.go
-	followsDisk bool        // no quota is configured, and the store is not in memory
-	sharesDisk  bool        // see shared_disk.go
-	sharedDirs  []string    // a disk with one of these is not the store's own
-	manualGC    atomic.Bool // see GCOptions.Manual
+	mapsWrites  bool         // see write.go
+	followsDisk bool         // no quota is configured, and the store is not in memory
+	sharesDisk  bool         // see shared_disk.go
+	held        atomic.Int64 // bytes; see heldSpace
+	sharedDirs  []string     // a disk with one of these is not the store's own
+	manualGC    atomic.Bool  // see GCOptions.Manual
 	late        lateReservations
 	ceiling     atomic.Pointer[ceiling] // see trim.go
 	ranJob      atomic.Bool             // whether Reserve was called

@@ -30,6 +30,7 @@ func (f *file) write(p []byte, off int64) error {
 	if err := f.checkOptional(); err != nil {
 		return err
 	}
+	f.held.Load().makeRoom(int64(len(p)))
 	return f.s.retryIfFull(func() error {
 		if f.wouldTakeLastSpace() {
 			return &fs.PathError{Op: "write", Path: f.f.Name(), Err: unix.ENOSPC}

@@ -4,6 +4,7 @@ import (
 	"maps"
 	"slices"
 
+	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/internal/await"
 	"github.com/muster-hpc/muster/ztoc"
 )
@@ -69,8 +70,18 @@ func (d *downloads) add(j *Job, downloadsAll bool) error {
 	own.isAdmitted = true
 	if isVitalDownload(j) {
 		d.stopThoseInTheWay()
+		holdSpace(j, own.blobs)
 	}
 	return nil
+}
+
+// holdSpace keeps users' processes, which this table does not know, from taking the space of a job's download until it has started.
+func holdSpace(j *Job, blobs []ztoc.BlobRef) {
+	release := j.swarm.o.Store.HoldSpace(blobs)
+	go func() {
+		defer release()
+		_, _ = j.Until(j.ctx, control.HostState.Done)
+	}()
 }
 
 // admitted returns the blobs that are being downloaded for some of the jobs.

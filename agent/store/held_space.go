@@ -1,0 +1,109 @@
+package store
+
+import (
+	"os"
+	"slices"
+	"sync"
+	"sync/atomic"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/muster-hpc/muster/ztoc"
+)
+
+// heldStep is how much held space is returned at once.
+const heldStep = 2 << 20
+
+// heldSpace keeps other programs from taking the space of a blob's download. It is a file without a name, which shrinks ahead of the
+// blob's writes, and which the kernel frees after a crash. The store counts it as free.
+type heldSpace struct {
+	total *atomic.Int64 // of the store
+
+	mu       sync.Mutex
+	f        *os.File
+	size     int64
+	returned int64 // and not yet written
+}
+
+// HoldSpace takes the space that some open blobs lack from a disk that others share, until they are written or release is called. It does
+// nothing if they need little of the free space, or the file system cannot allocate in advance.
+func (s *Store) HoldSpace(blobs []ztoc.BlobRef) (release func()) {
+	missing := map[ztoc.BlobRef]int64{}
+	var sum int64
+	for _, ref := range blobs {
+		missing[ref] = ref.Size - s.Present(ref)
+		sum += missing[ref]
+	}
+	_, free := s.diskSpace()
+	isAtRisk := sum > free/8 && !s.fs.Memory && slices.ContainsFunc(s.sharedDirs, s.isOnDiskOf)
+	if !isAtRisk {
+		return func() {}
+	}
+	var all []*heldSpace
+	for ref, size := range missing {
+		s.mu.Lock()
+		f := s.open[blobName(ref)]
+		s.mu.Unlock()
+		if f == nil || size < heldStep || f.held.Load().remaining() > 0 {
+			continue
+		}
+		if h := s.hold(size); h != nil {
+			f.held.Store(h)
+			all = append(all, h)
+		}
+	}
+	return func() {
+		for _, h := range all {
+			h.makeRoom(MaxBlob)
+		}
+	}
+}
+
+// hold returns nil unless size bytes are free.
+func (s *Store) hold(size int64) *heldSpace {
+	if _, free := s.diskSpace(); size+fullDiskRoom > free-s.held.Load() { // an attempt would fill the disk
+		return nil
+	}
+	f, err := os.OpenFile(s.path(tmpDir), os.O_WRONLY|unix.O_TMPFILE, 0o600)
+	if err != nil {
+		return nil
+	}
+	if err := unix.Fallocate(int(f.Fd()), 0, 0, size); err != nil {
+		_ = f.Close()
+		return nil
+	}
+	s.held.Add(size)
+	return &heldSpace{total: &s.held, f: f, size: size}
+}
+
+// remaining returns the bytes that are still held. h may be nil.
+func (h *heldSpace) remaining() int64 {
+	if h == nil {
+		return 0
+	}
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	return h.size
+}
+
+// makeRoom frees space for a write of n bytes. h may be nil.
+func (h *heldSpace) makeRoom(n int64) {
+	if h == nil {
+		return
+	}
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	h.returned -= n
+	if h.returned >= 0 || h.size == 0 {
+		return
+	}
+	step := min(h.size, heldStep-h.returned)
+	if err := h.f.Truncate(h.size - step); err != nil {
+		step = h.size
+	}
+	h.size, h.returned = h.size-step, h.returned+step
+	h.total.Add(-step)
+	if h.size == 0 {
+		_ = h.f.Close()
+	}
+}
