@@ -2,8 +2,8 @@ package report
 
 import "strings"
 
-// tooSlow is part of the LatePeer.Why of a peer that was far behind a node's other sources, and not just absent.
-const tooSlow = "too slow"
+// tooSlow is part of the LatePeer.Why of a peer that was slow, and not silent.
+const tooSlow = "far behind the other sources"
 
 // slowSender returns the only node that others have left for its slowness, if that explains some seconds, and otherwise "". Two
 // must agree, or it could be the receiver's link. They must have used the origin too, or the sender could have been waiting for that.

@@ -25,7 +25,7 @@ func TestSenderThatTheOthersHaveLeftIsNamed(t *testing.T) {
 			c := &hosts[i].Records[0]
 			c.State.Bytes, c.Waits.Reads = control.Sources{Origin: row.origin, Peer: 18e6}, 4*second
 			if row.left[i] != "" {
-				c.State.Late = []control.LatePeer{{Host: row.left[i], Why: "too slow: 0.66 MB/s with 7.9 MB remaining", Waited: 3 * second}}
+				c.State.Late = []control.LatePeer{{Host: row.left[i], Why: "too slow: 0.66 MB/s with 7.9 MB remaining, far behind the other sources", Waited: 3 * second}}
 			}
 		}
 		r, err := report.Of(stage, hosts, 0)

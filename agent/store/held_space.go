@@ -35,9 +35,13 @@ func (s *Store) HoldSpace(blobs []ztoc.BlobRef) (release func()) {
 		sum += missing[ref]
 	}
 	_, free := s.diskSpace()
-	isAtRisk := sum > free/8 && !s.fs.Memory && slices.ContainsFunc(s.sharedDirs, s.isOnDiskOf)
+	holdsExactly := s.fs.Type == "ext4" || s.fs.Type == "xfs" // ZFS allocates nothing, and Btrfs frees only whole extents
+	isAtRisk := sum > free/8 && holdsExactly && slices.ContainsFunc(s.sharedDirs, s.isOnDiskOf)
 	if !isAtRisk {
 		return func() {}
+	}
+	if short := sum + fullDiskRoom - (free - s.Held()); short > 0 { // the download would evict that anyway
+		s.EvictUnused(short)
 	}
 	var all []*heldSpace
 	for ref, size := range missing {
@@ -59,6 +63,9 @@ func (s *Store) HoldSpace(blobs []ztoc.BlobRef) (release func()) {
 	}
 }
 
+// Held returns the bytes that HoldSpace has taken from the disk. They are not part of Used.
+func (s *Store) Held() int64 { return s.held.Load() }
+
 // hold returns nil unless size bytes are free.
 func (s *Store) hold(size int64) *heldSpace {
 	if _, free := s.diskSpace(); size+fullDiskRoom > free-s.held.Load() { // an attempt would fill the disk
@@ -68,11 +75,12 @@ func (s *Store) hold(size int64) *heldSpace {
 	if err != nil {
 		return nil
 	}
+	s.held.Add(size) // first, or other jobs would make room for space that seems to be gone
 	if err := unix.Fallocate(int(f.Fd()), 0, 0, size); err != nil {
 		_ = f.Close()
+		s.held.Add(-size)
 		return nil
 	}
-	s.held.Add(size)
 	return &heldSpace{total: &s.held, f: f, size: size}
 }
 

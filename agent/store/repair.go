@@ -61,7 +61,7 @@ func (s *Store) Health() error {
 func (s *Store) CheckCapacity() error {
 	var disk unix.Statfs_t
 	_ = unix.Statfs(s.dir, &disk) // without a size, any capacity will do
-	capacity := s.used().Load() + int64(disk.Bavail)*disk.Bsize
+	capacity := s.used().Load() + s.Held() + int64(disk.Bavail)*disk.Bsize
 	if capacity < min(fullDiskRoom, int64(disk.Blocks)*disk.Bsize/20) {
 		return fmt.Errorf("%w: %s: other files leave only %.1f MB of its disk", ErrNoSpace, s.dir, float64(capacity)/1e6)
 	}

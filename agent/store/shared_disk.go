@@ -339,7 +339,7 @@ func agentLimit(size, room, quota int64) int64 {
 // currentAgentLimit returns the agentLimit for the disk as it is now.
 func (s *Store) currentAgentLimit(used int64) int64 {
 	size, free := s.diskSpace()
-	return agentLimit(size, used+free, DefaultQuota(s.dir, s.fs, used))
+	return agentLimit(size, used+free, DefaultQuota(s.dir, s.fs, used+s.Held()))
 }
 
 // Excess returns by how much the store of root's agent is too large for a disk that it shares with the system or with users' files. It is 0

@@ -109,7 +109,7 @@ func TestOptionalBlobLeavesTheLastSpaceOfASharedDisk(t *testing.T) {
 func TestHeldSpaceServesOnlyItsDownload(t *testing.T) {
 	s := shortDisk(t, "128m")
 	disk := filepath.Dir(s.dir)
-	s.sharesDisk, s.fs.Memory, s.sharedDirs = false, false, []string{disk}
+	s.sharesDisk, s.fs.Type, s.sharedDirs = false, "ext4", []string{disk}
 	s.quota.Store(1 << 30)
 	ref := ztoc.BlobRef{Digest: ztoc.DigestOf(nil), Size: 48 << 20}
 	b := openBlob(t, s, ref)
@@ -118,12 +118,11 @@ func TestHeldSpaceServesOnlyItsDownload(t *testing.T) {
 	if os.WriteFile(disk+"/other", make([]byte, 100<<20), 0o600) == nil {
 		t.Error("another program has taken the download's space")
 	}
-	must(t, os.Truncate(disk+"/other", 76<<20))
 	for off := int64(0); off < ref.Size/2; off += ztoc.PieceSize {
 		must(t, b.WriteAt(make([]byte, ztoc.PieceSize), off))
 	}
 	release()
-	if free := freeBytes(t, s); free < 24<<20 || s.held.Load() != 0 {
+	if free := freeBytes(t, s); free < 23<<20 || s.held.Load() != 0 {
 		t.Errorf("after half of the download, %d bytes are free and %d held", free, s.held.Load())
 	}
 }

@@ -30,8 +30,10 @@ func (f *file) write(p []byte, off int64) error {
 	if err := f.checkOptional(); err != nil {
 		return err
 	}
-	f.held.Load().makeRoom(int64(len(p)))
+	room := int64(len(p))
 	return f.s.retryIfFull(func() error {
+		f.held.Load().makeRoom(room)
+		room = fullDiskRoom // for the retry, since another program has taken what was freed
 		if f.wouldTakeLastSpace() {
 			return &fs.PathError{Op: "write", Path: f.f.Name(), Err: unix.ENOSPC}
 		}

@@ -102,7 +102,7 @@ func crowdingFiles(st *store.Store, caches []userCache) (bytes int64) {
 		return 0
 	}
 	used, free := int64(disk.Blocks-disk.Bfree)*disk.Bsize, int64(disk.Bavail)*disk.Bsize
-	bytes = used - st.Used()
+	bytes = used - st.Used() - st.Held()
 	for _, c := range caches {
 		bytes -= c.size
 	}
@@ -155,5 +155,5 @@ func (s *space) taken() int64 {
 func isFullOfOtherFiles(st *store.Store) bool {
 	var disk unix.Statfs_t
 	err := unix.Statfs(st.Dir(), &disk)
-	return err == nil && st.Used()+int64(disk.Bavail)*disk.Bsize < min(st.Quota()/2, int64(disk.Blocks)*disk.Bsize/4)
+	return err == nil && st.Used()+st.Held()+int64(disk.Bavail)*disk.Bsize < min(st.Quota()/2, int64(disk.Blocks)*disk.Bsize/4)
 }

@@ -123,6 +123,13 @@ func (s *space) growFor(err error, grow func(size, taken int64) bool) bool {
 	return isQuota && s.isVital() && grow(full.Need, full.Taken)
 }
 
+// growBeyondDisk is growFor regardless of the free space, because lazy starts may never fill their reservations. checkDisk then tells
+// whether an awaited download fits, except for one with donors.
+func (s *space) growBeyondDisk(err error) bool {
+	isUnchecked := s.awaitsDownload() && len(s.job.Session.Plan.Donors) > 0
+	return !isUnchecked && s.growFor(err, s.job.swarm.o.Store.GrowAsOnEmptyDisk)
+}
+
 // awaitOwnCommand reports whether a command of the same job has released its image, which it does just after it has exited.
 func (s *space) awaitOwnCommand() bool {
 	q := s.job.Request()
@@ -229,7 +236,7 @@ func (s *space) reserve() error {
 	// freed space.
 	for freed := true; freed && errors.Is(err, store.ErrNoSpace); {
 		freed = j.swarm.freeIdleSpace() || s.reclaimFor(err) || s.awaitOwnCommand() || s.growFor(err, st.GrowFor) || s.unreserveOutsideJobs(err) ||
-			s.growFor(err, st.GrowAsOnEmptyDisk) // lazy starts may never fill their reservations, and checkDisk tells whether a download fits
+			s.growBeyondDisk(err)
 		s.evictUserCaches(blobs)
 		s.reserved, err = st.Reserve(blobs)
 	}
