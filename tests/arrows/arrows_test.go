@@ -50,6 +50,7 @@ var allowed = map[string]struct {
 	"internal/runmark":     {nil, "reports write what fits read"},
 	"internal/timeshare":   {nil, "it divides time, and does not know among whom"},
 	"internal/stopwatch":   {nil, "it measures time, and does not know of what"},
+	"internal/credhelper":  {[]string{"internal/stopwatch"}, "it measures credential helpers, for those who run them and those who report"},
 	"internal/startup":     {nil, "a rule about time knows no image"},
 	"internal/outage":      {[]string{"agent/origin", "agent/store", "ztoc"}, "it decides which version of an image is used: opening that version is the caller's business"},
 	"internal/requeues":    {nil, "a prolog writes what the next agent reads"},
