@@ -71,6 +71,7 @@ func (r *Report) explain(by route, run, earlier, ofImage []*visit) {
 	})
 	e := explainer{r, by, run, longestWait(run), ofImage}
 	if r.Reads != nil {
+		r.slowSender = slowSender(e.hostsDuringReads(), r.Reads.Seconds)
 		r.Reads.Source = e.readSource()
 		r.originRate = e.originRate()
 	}

@@ -46,12 +46,18 @@ func (r *Report) sumReads(nodeSeconds float64) {
 	}
 }
 
-// readSource returns what the reads have measurably waited for.
-func (e explainer) readSource() string {
-	r, hosts := e.r, slices.Clone(e.r.Hosts)
+// hostsDuringReads returns the report's hosts with the work that they did after they were ready.
+func (e explainer) hostsDuringReads() []Host {
+	hosts := slices.Clone(e.r.Hosts)
 	for i, v := range e.run {
 		hosts[i].Work = v.Waits.Work
 	}
+	return hosts
+}
+
+// readSource returns what the reads have measurably waited for.
+func (e explainer) readSource() string {
+	r, hosts := e.r, e.hostsDuringReads()
 	behindLink, paused := slowLink(hosts, r.Reads.Seconds), pausedAgent(hosts, r.Reads.Seconds)
 	allLinks := areLinksSlow(hosts, r.Reads.Seconds)
 	for i, v := range e.run {
@@ -68,8 +74,8 @@ func (e explainer) readSource() string {
 		return sourcePaused + paused
 	case writer.Waits.Work.Write.Seconds() >= max(slowStart, r.Reads.Seconds*3/4): // other jobs' writes count too
 		return sourceDisk + writer.State.Host
-	case slowSender(hosts, r.Reads.Seconds) != "":
-		return sourceLink + slowSender(hosts, r.Reads.Seconds)
+	case r.slowSender != "":
+		return sourceLink + r.slowSender
 	case areLinksSlow(hosts, r.Reads.Seconds), allLinks && mayBeOwnLink:
 		return sourceLinks
 	case mayBeOwnLink && behindLink == "":
@@ -143,7 +149,7 @@ func readDelay(r *Report, by route) []Delay {
 	}
 	if node, isLink := strings.CutPrefix(r.Reads.Source, sourceLink); isLink {
 		cause := slowLinkCause(node)
-		if node == slowSender(r.Hosts, r.Reads.Seconds) {
+		if node == r.slowSender {
 			cause = slowSenderCause(node)
 		}
 		d.Kind, d.Cause, d.Remedy = CauseLink, "the job read files that had not arrived, and "+cause, remedies[CauseLink]

@@ -70,6 +70,7 @@ type Report struct {
 	Notes    []string `json:"notes,omitempty"`    // what is missing or assumed
 
 	isPull       bool    // see control.PartPull
+	slowSender   string  // during the reads
 	originRate   float64 // B/s, if reads have waited for the registry
 	wasDisrupted bool    // see runmark.Disrupted
 	isUnindexed  bool    // the mount has waited for the download

@@ -25,7 +25,9 @@ func slowSender(hosts []Host, seconds float64) (sender string) {
 			witnesses++
 		}
 	}
-	if witnesses < 2 || longest < enough*seconds {
+	fetcher, _ := slowSoleFetcher(hosts, seconds)
+	receivesSlowly := sender == slowLink(hosts, seconds) || sender == fetcher.Host // and so has little to send
+	if witnesses < 2 || longest < enough*seconds || receivesSlowly {
 		return ""
 	}
 	return sender
