@@ -488,7 +488,7 @@ func reportHasJob(c *cell) {
 	}
 	var waiting float64
 	for _, r := range stages {
-		waiting += r.Waiting
+		waiting += r.Waiting + r.Overlap // other cells' jobs may be waiting on the same nodes, and get their shares
 	}
 	if paid := time.Since(submitted).Seconds() * float64(c.nodes); waiting < 1 || waiting > paid {
 		c.errorf("reads waited for a second, and the job took %.1f node-seconds, but the report has %.1f: %s", paid, waiting, out)
