@@ -62,14 +62,13 @@ func TestIndexedImageThatCannotFitStartsWithoutItsDownload(t *testing.T) {
 func TestBackgroundDownloadGivesWayToAJobThatWaits(t *testing.T) {
 	w := newWorld(t, 40<<20)
 	w.index()
-	lazy := w.image
+	lazy, other := w.image, w.pushImage("b:1", layer(t, 2, 40<<20))
 	n, leaveFree := w.startOnSmallDisk()
 	leaveFree(32) // enough for either image
-	w.proxy.SetRate(4 << 20)
+	w.proxy.SetRate(2 << 20)
 	if h := w.stage(n, 1, func(q *control.StageRequest) { q.Job, q.Ready, q.Here = "lazy", control.Mounted, true }).Hosts[0]; h.Error != "" {
 		t.Fatal(h.Error)
 	}
-	other := w.pushImage("b:1", layer(t, 2, 40<<20))
 	waiting := w.stage(n, 1, func(q *control.StageRequest) { q.Job, q.Image, q.Here = "waiting", other, true }).Hosts[0]
 	if waiting.Error != "" {
 		t.Error(waiting.Error)
