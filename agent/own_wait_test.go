@@ -19,23 +19,13 @@ func TestWaitForAnotherTaskCountsInJobAndPeriod(t *testing.T) {
 			q.Stage.Waited = time.Second
 			j.must(n.client.OwnWait(t.Context(), q))
 		}
-		var stages []control.Record
-		var hosts []control.HostRecords
-		j.must(j.controller.client.Records(t.Context(), control.RecordsRequest{Job: timedJobName}, func(e control.RecordsEvent) {
-			stages, hosts = append(stages, e.Stages...), append(hosts, e.Hosts...)
-		}))
+		stages, hosts := j.records(control.RecordsRequest{Job: timedJobName})
 		all, err := report.OfJob(stages, hosts, 0)
 		j.must(err)
 		if r := all[0]; len(all) != 1 || math.Abs(r.Waiting-16) > 0.1 || len(r.Silent) > 0 || len(report.Events(r, report.Site{})) > 0 {
 			t.Errorf("%d reports; the first: %+v", len(all), r)
 		}
-		c := report.NewCollector(j.since)
-		j.must(j.controller.client.Records(t.Context(), control.RecordsRequest{Since: j.since}, func(e control.RecordsEvent) {
-			for _, h := range e.Hosts {
-				c.Add(h)
-			}
-		}))
-		if p := c.Period(0); math.Abs(p.NodeHours*3600-16) > 0.1 || p.Incomplete > 0 {
+		if p := j.period(); math.Abs(p.NodeHours*3600-16) > 0.1 || p.Incomplete > 0 {
 			t.Errorf("%+v", p)
 		}
 	})

@@ -399,14 +399,14 @@ func (e explainer) bottleneck(seconds float64) (_ Delay, found bool) {
 	writer := slices.MaxFunc(e.run, func(a, b *visit) int { return cmp.Compare(a.Work.Write, b.Work.Write) })
 	behindLink := slowLink(e.r.Hosts, seconds)
 	fetcher, isFetcherSlow := slowSoleFetcher(e.r.Hosts, seconds)
-	allLinks := areLinksSlow(e.r.Hosts, seconds)
+	allLinks, sender := areLinksSlow(e.r.Hosts, seconds), slowSender(e.r.Hosts, seconds)
 	switch paused := pausedAgent(e.r.Hosts, seconds); {
 	case paused != "":
 		return pausedAgentDelay(paused), true
 	case writer.Work.Write.Seconds() >= enough*seconds:
 		return Delay{Kind: CauseDisk, Cause: slowDiskCause(writer.State.Host), Remedy: remedies[CauseDisk]}, true
-	case slowSender(e.r.Hosts, seconds) != "":
-		return Delay{Kind: CauseLink, Cause: slowSenderCause(slowSender(e.r.Hosts, seconds)), Remedy: remedies[CauseLink]}, true
+	case sender != "":
+		return Delay{Kind: CauseLink, Cause: slowSenderCause(sender), Remedy: remedies[CauseLink]}, true
 	case allLinks && middle(e.r.Hosts).busy < busyHost:
 		return slowLinks(e.r), true
 	case isFetcherSlow && fetcher.Work.Busy < busyHost:

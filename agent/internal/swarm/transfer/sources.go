@@ -103,11 +103,12 @@ func (t *router) layerSources(ctx context.Context, n int, r ztoc.Range, f *fligh
 	}}
 	l := policy.Layer{Resolvers: t.resolvers(n), Position: ancestry.Position, Turn: t.Plan.Me + int(t.turn.Add(1)%math.MaxInt16)}
 	_, l.Suspect = t.suspect.Load(b.Digest)
+	now, need := time.Now(), t.current(o.need)
 	for _, h := range o.holders.Best() {
 		state := t.holderState(h, o.need)
 		l.Holders = append(l.Holders, state)
 		t.noteIfBusy(b.Digest, holderRoute(h, o.need))
-		if state.Rate.Below(time.Now(), t.current(o.need).OfHolder()) {
+		if state.Rate.Below(now, need.OfHolder()) {
 			t.busyPeers.Store(b.Digest, h.Name)
 		}
 	}
@@ -115,7 +116,7 @@ func (t *router) layerSources(ctx context.Context, n int, r ztoc.Range, f *fligh
 		l.Pulls = append(l.Pulls, t.pullState(p, o))
 		t.noteIfBusy(b.Digest, pullRoute(p, o.need))
 	}
-	return t.sources(t.view(ctx).Sources(time.Now(), t.Plan.TreeAt(n, r.Start), l, t.current(o.need)), o)
+	return t.sources(t.view(ctx).Sources(now, t.Plan.TreeAt(n, r.Start), l, need), o)
 }
 
 // resolvers lists the job's nodes that had data of layer n before the plan began.

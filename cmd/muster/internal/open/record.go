@@ -87,8 +87,9 @@ func (p Opener) RecordWaited(name string, waited launch.Waited, outcome error) {
 		return
 	}
 	record.record.WaitOnly = true
-	switch err := p.recordAtAgent(record, outcome); {
-	case err == nil:
+	agentErr := p.recordAtAgent(record, outcome)
+	switch {
+	case agentErr == nil:
 	case origin.Unavailable(outcome):
 		record.failed(outcome)
 	default:

@@ -2,8 +2,6 @@ package jobswarm
 
 import (
 	"context"
-	"errors"
-	"io/fs"
 	"os"
 
 	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
@@ -35,11 +33,9 @@ func arraySubject(subject string) string { return "array " + subject }
 // ClaimRepeatInArray reports whether a node is to say that each node of its array does the same work. Each node calls it once. That
 // falls to the second node or, if the home directory is read-only, to each.
 func ClaimRepeatInArray(subject string) bool {
-	switch err := claimInArray(subject); {
-	case err == nil:
-		return false
-	case errors.Is(err, fs.ErrExist):
-		return claimInArray(subject+"repeated") == nil
+	isSecond, isKnown := claimSecond(launch.Launch{Job: ArrayJob(os.Getenv)}, arraySubject(subject))
+	if isKnown {
+		return isSecond
 	}
 	return os.Getenv("SLURM_ARRAY_TASK_COUNT") != "1"
 }

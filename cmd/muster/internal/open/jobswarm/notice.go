@@ -59,8 +59,17 @@ func ClaimFirst(l launch.Launch, subject string) bool { return claim(l, subject)
 
 // ClaimRepeat reports whether this task is known to be the second of its job to do something.
 func ClaimRepeat(l launch.Launch, subject string) bool {
-	isRepeat := errors.Is(claim(l, subject), fs.ErrExist)
-	return isRepeat && ClaimFirst(l, subject+"repeated")
+	isSecond, _ := claimSecond(l, subject)
+	return isSecond
+}
+
+// claimSecond is ClaimRepeat, and also reports whether claims can be recorded at all.
+func claimSecond(l launch.Launch, subject string) (isSecond, isKnown bool) {
+	err := claim(l, subject)
+	if !errors.Is(err, fs.ErrExist) {
+		return false, err == nil
+	}
+	return ClaimFirst(l, subject+"repeated"), true
 }
 
 // claim returns fs.ErrExist if another task of the job has claimed subject.
