@@ -69,6 +69,19 @@ func (g *guard) current() (stamp, error) {
 	return g.valid, nil
 }
 
+// header returns the shortest read of the file's beginning.
+func (g *guard) header() (shortest read, found bool) {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	for _, r := range g.reads {
+		isShorter := !found || r.len < shortest.len
+		if r.off == 0 && r.len >= minHeader && isShorter {
+			shortest, found = r, true
+		}
+	}
+	return shortest, found
+}
+
 // reject makes all further reads fail, and returns their error.
 func (g *guard) reject() error {
 	g.mu.Lock()

@@ -11,7 +11,7 @@
 //     before the comparison that confirms it, so further changes of the change time do not invalidate that. This
 //     assumes that no range is overwritten and restored, with its modification time, within one comparison.
 //
-// Renaming, replacing or removing an open file does not change it.
+// Renaming, replacing or removing an open file does not change it (see also detached.go).
 package userfile
 
 import (
@@ -42,7 +42,8 @@ type File struct {
 	source  source
 	want    Stat
 	guard   guard
-	reread  atomic.Int64 // bytes that comparisons have read since a read last needed none
+	reread  atomic.Int64         // bytes that comparisons have read since a read last needed none
+	header  atomic.Pointer[read] // set once the file is detached
 }
 
 // A source gives workers a descriptor of a file.
@@ -150,13 +151,8 @@ func (f *File) readAt(ctx context.Context, p []byte, off int64) (int, stamp, err
 			return err
 		}
 		defer release()
-		var readErr error
-		n, readErr = file.ReadAt((*buf)[:len(p)], off)
-		after, err = f.check(file)
-		if err != nil || readErr == io.EOF {
-			return err
-		}
-		return readErr
+		n, after, err = f.readChecked(file, (*buf)[:len(p)], off)
+		return err
 	})
 	if errors.Is(err, syscall.ESTALE) {
 		err = ErrChanged
@@ -168,9 +164,32 @@ func (f *File) readAt(ctx context.Context, p []byte, off int64) (int, stamp, err
 	return copy(p, (*buf)[:n]), after, nil
 }
 
+// readChecked is the part of readAt that a worker runs.
+func (f *File) readChecked(file *os.File, p []byte, off int64) (int, stamp, error) {
+	if f.header.Load() != nil {
+		n, err := f.readDetached(file, p, off)
+		return n, f.want.stamp(), err
+	}
+	n, readErr := file.ReadAt(p, off)
+	after, err := f.check(file)
+	if err == errDetached {
+		if err := f.detach(file); err != nil {
+			return 0, stamp{}, err
+		}
+		return f.readChecked(file, p, off)
+	}
+	if err != nil || readErr == io.EOF {
+		return n, after, err
+	}
+	return n, after, readErr
+}
+
 // check returns the stamp of file, or ErrChanged if its attributes show that it is not the wanted version.
 func (f *File) check(file *os.File) (stamp, error) {
 	now, err := f.workers.stat(file)
+	if f.isDetached(file, now, err) {
+		return stamp{}, errDetached
+	}
 	if err != nil {
 		return stamp{}, err
 	}

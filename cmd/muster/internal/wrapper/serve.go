@@ -19,6 +19,7 @@ import (
 	"github.com/muster-hpc/muster/cmd/muster/internal/open"
 	"github.com/muster-hpc/muster/internal/credhelper"
 	"github.com/muster-hpc/muster/internal/errtext"
+	"github.com/muster-hpc/muster/internal/hostpath"
 	"github.com/muster-hpc/muster/internal/outage"
 	"github.com/muster-hpc/muster/lazyfs/tree"
 )
@@ -120,7 +121,8 @@ func (s *server) tellLate(sentence string) {
 // whyUnshared says that the mount of a SIF has begun to read the file directly.
 func (v view) whyUnshared(cause error) string {
 	why := "sharing has failed (" + errtext.Cause(cause.Error()) + "); MUSTER_LOG_LEVEL=debug shows more"
-	if now, _ := versionOf(v.Source.URI); now != v.FileVersion || errors.Is(cause, origin.ErrFileChanged) {
+	// Do not read the new file: some FUSE file systems would serve its pages as those of the open one.
+	if now, _ := hostpath.VersionOf(v.Source.URI); now.OnThisNode() != v.FileVersion || errors.Is(cause, origin.ErrFileChanged) {
 		why = "the file was replaced or modified after the start; give a new version a name of its own while jobs are running"
 	}
 	return "each node reads the rest of " + v.Source.URI + " by itself, because " + why

@@ -1,0 +1,52 @@
+package userfile
+
+import (
+	"errors"
+	"os"
+
+	"golang.org/x/sys/unix"
+)
+
+// Some FUSE servers, such as bindfs and mergerfs, identify files by their paths. After another node has renamed, removed or replaced an
+// open file, they still read it, but describe whatever is at its path. The kernel then also shares one page cache between the file and its
+// replacement. Such a file is detached: it is read past the page cache, and its header stands in for its attributes.
+
+// minHeader covers the superblock of a squashfs and the header of a SIF, with their creation time or UUID.
+const minHeader = 128
+
+var errDetached = errors.New("the attributes are not those of the open file")
+
+// isDetached interprets the result of stat.
+func (f *File) isDetached(file *os.File, now Entry, statErr error) bool {
+	if _, staysOpen := f.source.(openFile); !staysOpen {
+		return false
+	}
+	if statErr != nil {
+		return errors.Is(statErr, unix.ENOENT) || errors.Is(statErr, unix.ESTALE)
+	}
+	return now.Number != f.want.Number && hasLocalInodeNumbers(file)
+}
+
+// detach makes all further reads use readDetached. It returns ErrChanged if the header has not been read.
+func (f *File) detach(file *os.File) error {
+	header, ok := f.guard.header()
+	if !ok {
+		return ErrChanged
+	}
+	var flagErr error
+	err := control(file, func(fd int) { _, flagErr = unix.FcntlInt(uintptr(fd), unix.F_SETFL, unix.O_DIRECT) })
+	if err != nil || flagErr != nil {
+		return ErrChanged
+	}
+	f.header.Store(&header)
+	return nil
+}
+
+// readDetached reads up to the end of the opened version. Servers that open the path again for each read fail the check of the header.
+func (f *File) readDetached(file *os.File, p []byte, off int64) (int, error) {
+	n, err := file.ReadAt(p[:max(0, min(int64(len(p)), f.want.Size-off))], off)
+	if err != nil || f.header.Load().compare(file) != nil {
+		return 0, ErrChanged
+	}
+	return n, nil
+}
