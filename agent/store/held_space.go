@@ -23,32 +23,46 @@ type heldSpace struct {
 	f        *os.File
 	size     int64
 	returned int64 // and not yet written
+	users    int   // calls of HoldSpace that have not been released
 }
 
 // HoldSpace takes the space that some open blobs lack from a disk that others share, until they are written or release is called. It does
 // nothing if they need little of the free space, or the file system cannot allocate in advance.
 func (s *Store) HoldSpace(blobs []ztoc.BlobRef) (release func()) {
-	missing := map[ztoc.BlobRef]int64{}
+	var all []*heldSpace
+	release = func() {
+		for _, h := range all {
+			h.leave()
+		}
+	}
+	missing := map[*file]int64{}
 	var sum int64
 	for _, ref := range blobs {
-		missing[ref] = ref.Size - s.Present(ref)
-		sum += missing[ref]
+		s.mu.Lock()
+		f := s.open[blobName(ref)]
+		s.mu.Unlock()
+		if f == nil {
+			continue
+		}
+		h := f.held.Load()
+		if isShared := h.join(); isShared {
+			all = append(all, h)
+			continue
+		}
+		missing[f] = ref.Size - s.Present(ref)
+		sum += missing[f]
 	}
 	_, free := s.diskSpace()
 	holdsExactly := s.fs.Type == "ext4" || s.fs.Type == "xfs" // ZFS allocates nothing, and Btrfs frees only whole extents
 	isAtRisk := sum > free/8 && holdsExactly && slices.ContainsFunc(s.sharedDirs, s.isOnDiskOf)
 	if !isAtRisk {
-		return func() {}
+		return release
 	}
 	if short := sum + fullDiskRoom - (free - s.Held()); short > 0 { // the download would evict that anyway
 		s.EvictUnused(short)
 	}
-	var all []*heldSpace
-	for ref, size := range missing {
-		s.mu.Lock()
-		f := s.open[blobName(ref)]
-		s.mu.Unlock()
-		if f == nil || size < heldStep || f.held.Load().remaining() > 0 {
+	for f, size := range missing {
+		if size < heldStep {
 			continue
 		}
 		if h := s.hold(size); h != nil {
@@ -56,11 +70,7 @@ func (s *Store) HoldSpace(blobs []ztoc.BlobRef) (release func()) {
 			all = append(all, h)
 		}
 	}
-	return func() {
-		for _, h := range all {
-			h.makeRoom(MaxBlob)
-		}
-	}
+	return release
 }
 
 // Held returns the bytes that HoldSpace has taken from the disk. They are not part of Used.
@@ -81,17 +91,32 @@ func (s *Store) hold(size int64) *heldSpace {
 		s.held.Add(-size)
 		return nil
 	}
-	return &heldSpace{total: &s.held, f: f, size: size}
+	return &heldSpace{total: &s.held, f: f, size: size, users: 1}
 }
 
-// remaining returns the bytes that are still held. h may be nil.
-func (h *heldSpace) remaining() int64 {
+// join adds a user, and reports false if no space is held any more. h may be nil.
+func (h *heldSpace) join() bool {
 	if h == nil {
-		return 0
+		return false
 	}
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	return h.size
+	if h.size == 0 || h.users == 0 {
+		return false
+	}
+	h.users++
+	return true
+}
+
+// leave returns the space when its last user has left.
+func (h *heldSpace) leave() {
+	h.mu.Lock()
+	h.users--
+	wasLast := h.users == 0
+	h.mu.Unlock()
+	if wasLast {
+		h.makeRoom(MaxBlob)
+	}
 }
 
 // makeRoom frees space for a write of n bytes. h may be nil.

@@ -113,7 +113,8 @@ func TestHeldSpaceServesOnlyItsDownload(t *testing.T) {
 	s.quota.Store(1 << 30)
 	ref := ztoc.BlobRef{Digest: ztoc.DigestOf(nil), Size: 48 << 20}
 	b := openBlob(t, s, ref)
-	release := s.HoldSpace([]ztoc.BlobRef{ref})
+	cancelFirstJob, release := s.HoldSpace([]ztoc.BlobRef{ref}), s.HoldSpace([]ztoc.BlobRef{ref})
+	cancelFirstJob()
 	must(t, s.CheckDisk([]ztoc.BlobRef{{Digest: ref.Digest, Size: 70 << 20}}, ref))
 	if os.WriteFile(disk+"/other", make([]byte, 100<<20), 0o600) == nil {
 		t.Error("another program has taken the download's space")

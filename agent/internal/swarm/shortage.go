@@ -81,12 +81,12 @@ func (sw *Swarm) spaceUsers(except *Job) []string {
 		parts = append(parts, fmt.Sprintf("%d pinned with %.1f MB", len(pins), float64(pinnedBytes(sw.o.Store, pins))/1e6))
 	}
 	st := sw.o.Store
-	caches := measureCaches(st.UserStores())
+	caches := withUnlinked(except.ctx, measureCaches(st.UserStores()))
 	elsewhere := largestCaches(caches)
 	if isFullOfOtherFiles(st) {
 		parts = slices.Insert(parts, 0, fmt.Sprintf("other files fill the disk, where the cache has only %.1f MB", float64(st.Used())/1e6))
 	} else if others := crowdingFiles(st, caches); others > 0 {
-		elsewhere = slices.Insert(elsewhere, 0, fmt.Sprintf("other files, or the layers of running containers, have %.1f MB", float64(others)/1e6))
+		elsewhere = slices.Insert(elsewhere, 0, fmt.Sprintf("other files have %.1f MB", float64(others)/1e6))
 	}
 	if len(elsewhere) > 0 {
 		parts = append(parts, "elsewhere on the disk "+strings.Join(elsewhere, ", "))

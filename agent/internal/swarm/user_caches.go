@@ -12,6 +12,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"github.com/muster-hpc/muster/agent/internal/procuse"
 	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/ztoc"
 )
@@ -24,16 +25,38 @@ const (
 
 // A userCache is a user's own cache on the agent's disk.
 type userCache struct {
-	dir  string
-	size int64
+	dir      string
+	size     int64
+	unlinked int64 // the part of size that is freed when its owner's containers end
 }
 
 // measureCaches returns the caches in dirs, largest first.
 func measureCaches(dirs []string) (caches []userCache) {
 	for _, dir := range dirs {
-		caches = append(caches, userCache{dir, allocatedIn(dir, max(maxMeasuredFiles/len(dirs), 200))})
+		caches = append(caches, userCache{dir: dir, size: allocatedIn(dir, max(maxMeasuredFiles/len(dirs), 200))})
 	}
-	slices.SortFunc(caches, func(a, b userCache) int { return cmp.Or(cmp.Compare(b.size, a.size), cmp.Compare(a.dir, b.dir)) })
+	slices.SortFunc(caches, largestFirst)
+	return caches
+}
+
+func largestFirst(a, b userCache) int {
+	return cmp.Or(cmp.Compare(b.size, a.size), cmp.Compare(a.dir, b.dir))
+}
+
+// withUnlinked adds the layers that running containers have unlinked, which nothing can evict.
+func withUnlinked(ctx context.Context, caches []userCache) []userCache {
+	if len(caches) == 0 {
+		return nil
+	}
+	var dirs []string
+	for _, c := range caches {
+		dirs = append(dirs, c.dir)
+	}
+	unlinked := procuse.Unlinked(ctx, dirs)
+	for i, c := range caches {
+		caches[i] = userCache{c.dir, c.size + unlinked[c.dir], unlinked[c.dir]}
+	}
+	slices.SortFunc(caches, largestFirst)
 	return caches
 }
 
@@ -44,7 +67,10 @@ func largestCaches(caches []userCache) (parts []string) {
 			continue
 		}
 		part := fmt.Sprintf("%.30q has %.1f MB", c.dir, float64(c.size)/1e6)
-		if store.HasPins(c.dir) {
+		switch {
+		case 2*c.unlinked > c.size:
+			part += " for running containers"
+		case store.HasPins(c.dir):
 			part += " with its owner's pins"
 		}
 		parts = append(parts, part)
