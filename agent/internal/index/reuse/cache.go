@@ -11,7 +11,7 @@ import (
 )
 
 const (
-	// minListed is how many versions a node lists if one of them is complete. Choose would not take older ones.
+	// minListed is how many of the newest versions a node lists. Of older ones, only a complete one is of use to Choose.
 	minListed = maxVersions + 2
 	// maxExamined bounds the search for a complete version.
 	maxExamined = 64
@@ -36,12 +36,16 @@ func Cached(st *store.Store, ref origin.Reference, before ztoc.Digest, resolved 
 	var read int
 	for r := range st.Versions(ref.String()) {
 		read++ // also later versions, of which there may be any number
-		add(r)
-		for _, donor := range r.Donors { // after a long series of rebuilds, the complete version is an old one
-			for owner := range st.ImagesWithLayer(donor.Digest) {
-				add(owner)
-				break
+		if len(list) < minListed {
+			add(r)
+			for _, donor := range r.Donors { // after a long series of rebuilds, the complete version is an old one
+				for owner := range st.ImagesWithLayer(donor.Digest) {
+					add(owner)
+					break
+				}
 			}
+		} else if hasAll(st, r.Blobs) {
+			add(r)
 		}
 		hasEnough := len(list) >= minListed && slices.ContainsFunc(list, Version.isComplete)
 		if hasEnough || max(read, len(examined)) >= maxExamined {
@@ -49,6 +53,16 @@ func Cached(st *store.Store, ref origin.Reference, before ztoc.Digest, resolved 
 		}
 	}
 	return Nodes{{Versions: list}}.Newest("")
+}
+
+// hasAll begins with the last layer, which other versions are least likely to share.
+func hasAll(st *store.Store, layers []ztoc.BlobRef) bool {
+	for _, l := range slices.Backward(layers) {
+		if st.Present(l) < l.Size {
+			return false
+		}
+	}
+	return true
 }
 
 func versionOf(st *store.Store, r store.Image, img origin.Image) Version {
