@@ -154,12 +154,26 @@ func (s *Scenario) fitRegistry() []string {
 		fetchedAll := r.Strategy == completeStart || r.isUnindexed()
 		return fetchedAll && m.staged(r)
 	}
-	if proven := m.deliveries(isComplete, s.Registry)[1]; proven > rate.Mid {
+	proven := max(m.deliveries(isComplete, s.Registry)[1], m.rateOfDownloads(s.Registry))
+	if proven > rate.Mid {
 		seen, rate, verdict = proven, Range{proven / 1.25, proven, max(rate.High, 2*proven)}, "it may be faster"
 	}
 	s.Parameters.set(ParamOrigin, "B/s", rate, Fitted, "total rate of the registry: fitted on "+m.Source)
-	return []string{fmt.Sprintf("The registry delivered %.1f MB/s in the model's data; %s. All rows assume %.1f MB/s (--origin-rate).",
+	notes := []string{fmt.Sprintf("The registry delivered %.1f MB/s in the model's data; %s. All rows assume %.1f MB/s (--origin-rate).",
 		seen/1e6, verdict, rate.Mid/1e6)}
+	if proven == 0 && withHalf < saturation*seen && len(m.runsFrom((*run).plain, s.Registry)) > 0 {
+		notes = append(notes, "If unpacking limited those pulls, muster is faster than its ranges say; "+
+			"add a study with skopeo-umoci or muster-complete, which time the download alone.")
+	}
+	return notes
+}
+
+// rateOfDownloads returns the highest rate of the plain pulls whose download was timed by itself, or 0.
+func (m *Model) rateOfDownloads(from string) (rate float64) {
+	for _, l := range m.runsFrom((*run).plain, from) {
+		rate = max(rate, runmark.OriginRateOf(l.ID))
+	}
+	return rate
 }
 
 // mixedRuntimes returns a note if a site's model has plain pulls by several strategies.

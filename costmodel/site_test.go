@@ -267,3 +267,18 @@ func TestDownloadedFileIsNotConverted(t *testing.T) {
 		t.Errorf("3 GB at 100 MB/s take %g s: %v", got, err)
 	}
 }
+
+// Each node unpacks 5 MB/s, and the downloads of three nodes have filled a link of 50 MB/s. 3 GB need 60 s on it.
+func TestTimedDownloadsProveTheLink(t *testing.T) {
+	m := siteModel(t, "skopeo-umoci", map[int]float64{1: 5e6, 3: 5e6})
+	if notes := strings.Join(estimateAtSite(t, m, 3).Notes, " "); !strings.Contains(notes, "faster than its ranges") {
+		t.Errorf("without a timed download, the notes are %q", notes)
+	}
+	for i := range m.Runs {
+		m.Runs[i].ID += "+origin=50000000"
+	}
+	e := estimateAtSite(t, m, 3)
+	if got := e.Outcome(StrategyFirst).Slowest; got.Low > 60 || got.High < 60 || got.Mid > 75 {
+		t.Errorf("the first pull takes %+v", got)
+	}
+}

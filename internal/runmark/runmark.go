@@ -18,8 +18,15 @@ const (
 	originRate = "+origin="
 )
 
-// OriginRate marks a lazy start whose reads have waited for a registry that sent so many bytes per second.
+// OriginRate marks a run in which the registry was measured to send so many bytes per second: a lazy start whose reads have waited for
+// it, or a plain pull whose download was timed apart from its unpacking.
 func OriginRate(rate float64) string { return fmt.Sprintf("%s%.0f", originRate, rate) }
+
+// WithoutOriginRate removes the mark of OriginRate.
+func WithoutOriginRate(run string) string {
+	run, _, _ = strings.Cut(run, originRate)
+	return run
+}
 
 // OriginRateOf returns the argument of a run's OriginRate, or 0.
 func OriginRateOf(run string) float64 {

@@ -31,6 +31,20 @@ type Pull struct {
 	Host    string    `json:"host"`
 	Began   time.Time `json:"began"` // by the host's own clock, but for stages
 	Seconds float64   `json:"seconds"`
+	// Download is the part of Seconds until the image had arrived, if the strategy shows that.
+	Download float64 `json:"download,omitempty"`
+}
+
+// registryRate returns the bytes per second that the hosts of one run have downloaded together, or 0 if that was not measured.
+func registryRate(pulls []Pull, first time.Time, bytes int64) float64 {
+	var seconds float64
+	for _, p := range pulls {
+		if p.Download <= 0 {
+			return 0
+		}
+		seconds = max(seconds, p.Began.Sub(first).Seconds()+p.Download)
+	}
+	return float64(len(pulls)) * float64(bytes) / seconds
 }
 
 // pullTimeout bounds one pull.
@@ -93,7 +107,7 @@ func (s *Study) stage(ctx context.Context, r trial) ([]Pull, error) {
 		all, err = reports.Query{Client: s.Agent}.Jobs(ctx, job)
 		for _, rep := range all {
 			for _, h := range rep.Hosts {
-				pulls = append(pulls, Pull{h.Host, rep.Began.Add(time.Duration(h.Start * 1e9)), h.Took})
+				pulls = append(pulls, Pull{Host: h.Host, Began: rep.Began.Add(time.Duration(h.Start * 1e9)), Seconds: h.Took})
 			}
 		}
 	}
@@ -159,7 +173,13 @@ func (s *Study) runHere(ctx context.Context, tool strategy, image string) (p Pul
 		defer stop()
 	}
 	p.Began = time.Now()
-	err = run(ctx, tool.steps)
+	err = run(ctx, tool.steps[:1])
+	if tool.downloadsFirst {
+		p.Download = time.Since(p.Began).Seconds()
+	}
+	if err == nil {
+		err = run(ctx, tool.steps[1:])
+	}
 	p.Seconds = time.Since(p.Began).Seconds()
 	end, cancel := context.WithTimeout(context.WithoutCancel(ctx), 5*time.Minute)
 	defer cancel()

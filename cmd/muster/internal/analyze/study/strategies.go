@@ -24,8 +24,10 @@ type strategy struct {
 	daemon []string   // runs meanwhile
 	ready  []string   // succeeds when the daemon answers
 	steps  [][]string // measured
-	clean  [][]string
-	after  [][]string // run last, if all others have succeeded
+	// downloadsFirst says that the first step only downloads the image, so its time shows the registry's rate.
+	downloadsFirst bool
+	clean          [][]string
+	after          [][]string // run last, if all others have succeeded
 }
 
 const lazyStrategy = "muster-lazy"
@@ -45,7 +47,7 @@ var localStrategies = map[string]strategy{
 		clean: [][]string{{"{muster}", "--store-dir", "{dir}/store", "umount", "{dir}/mnt"}},
 	},
 	"skopeo-umoci": {
-		needs: []string{"skopeo", "umoci"},
+		needs: []string{"skopeo", "umoci"}, downloadsFirst: true,
 		steps: [][]string{
 			{"skopeo", "copy", "--quiet", "--src-tls-verify={tls}", "docker://{image}", "oci:{dir}/layout:i"},
 			{"umoci", "unpack", "--rootless", "--image", "{dir}/layout:i", "{dir}/bundle"},

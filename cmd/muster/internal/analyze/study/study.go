@@ -19,6 +19,7 @@ import (
 	"github.com/muster-hpc/muster/cmd/muster/internal/cli/render"
 	"github.com/muster-hpc/muster/cmd/muster/internal/config"
 	"github.com/muster-hpc/muster/costmodel"
+	"github.com/muster-hpc/muster/internal/runmark"
 )
 
 // A Study is set up through its exported fields, then loaded, and then run or previewed.
@@ -105,7 +106,7 @@ func (s *Study) Load(ctx context.Context, file string) error {
 func (s *Study) schedule(strategies []string, iterations int) {
 	done := map[string]bool{}
 	for _, e := range s.events {
-		done[e.Run] = true
+		done[runmark.WithoutOriginRate(e.Run)] = true
 	}
 	for i := range s.images {
 		for _, name := range strategies {
@@ -170,6 +171,9 @@ func (s *Study) measure(ctx context.Context, runs []trial) error {
 			return fmt.Errorf("%s of %s (--strategies can leave it out): %w", r.strategy, r.image.ref, err)
 		}
 		first := slices.MinFunc(pulls, func(a, b Pull) int { return a.Began.Compare(b.Began) }).Began
+		if rate := registryRate(pulls, first, r.image.size); rate > 0 {
+			id += runmark.OriginRate(rate)
+		}
 		for _, p := range pulls {
 			s.events = append(s.events, costmodel.Event{
 				Run: id, Experiment: s.Experiment, Strategy: r.strategy, Image: name, Content: costmodel.ContentApp, TotalBytes: float64(r.image.size), NewBytes: float64(r.image.size),
