@@ -239,3 +239,21 @@ func TestTokenForAFileNeedsTheUsersPermission(t *testing.T) {
 		}
 	}
 }
+
+func TestJobIsToldWhenChmodCostsAnotherRead(t *testing.T) {
+	w := newWorld(t)
+	w.imageFile(8 << 20)
+	nodes := w.mirrors(1, patient)
+	for job, wantSentence := range []bool{false, false, true, false} {
+		if wantSentence {
+			if err := os.Chmod(w.image, 0o755); err != nil {
+				t.Fatal(err)
+			}
+		}
+		q := control.StageRequest{Job: fmt.Sprint("job", job), Ready: control.Complete, NoMount: true, UID: -1}
+		got := w.prologs(nodes, q)[0].Hosts[0].Fallback
+		if strings.Contains(got, "do not chmod") != wantSentence {
+			t.Errorf("job %d was told %q", job, got)
+		}
+	}
+}

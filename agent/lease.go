@@ -16,6 +16,8 @@ type LeaseOptions struct {
 	// Direct returns where to read the layers while there is no agent. An origin.File without options is made to
 	// read the version that the agent has resolved.
 	Direct func(origin.Image) (fetch.Origin, error)
+	// OnFileRead, if not nil, is called before so many bytes are read from such a File.
+	OnFileRead func(bytes int64)
 }
 
 // A Lease keeps an image staged by the node's agent, for a process that mounts it by itself. It is renewed when the agent

@@ -33,8 +33,9 @@ const minMountWait = 100 * time.Millisecond
 
 // LeaseOptions are those of package agent.
 type LeaseOptions struct {
-	Socket string
-	Direct func(origin.Image) (fetch.Origin, error)
+	Socket     string
+	Direct     func(origin.Image) (fetch.Origin, error)
+	OnFileRead func(bytes int64)
 }
 
 // A Lease keeps an image staged by the node's agent, for a process that mounts it by itself. It is renewed when the agent
@@ -46,8 +47,9 @@ type Lease struct {
 	cancel context.CancelFunc
 	ended  chan struct{}
 	// These are set before the image is opened.
-	donors   []ztoc.Digest
-	uncached bool
+	donors     []ztoc.Digest
+	uncached   bool
+	onFileRead func(bytes int64) // nil unless direct reads a file
 
 	mu      sync.Mutex
 	term    term
@@ -124,6 +126,9 @@ func (l *Lease) open(ctx context.Context, g grant, lo LeaseOptions, o image.Opti
 	var err error
 	if l.direct, err = directSource(g.resolved, lo, o.Store); err != nil {
 		return nil, err
+	}
+	if g.resolved.Ref.IsLocal() {
+		l.onFileRead = lo.OnFileRead
 	}
 	if g.UseOwnCopy {
 		return l.openOwnCopy(ctx, g, o)

@@ -26,6 +26,9 @@ func (b leasedBlobs) Blob(ctx context.Context, d ztoc.Digest, r ztoc.Range) (io.
 	}
 	t := b.l.current()
 	t.onlyCopy = b.l.uncached
+	if t.job == "" && b.l.onFileRead != nil {
+		b.l.onFileRead(r.Len())
+	}
 	return t.read(ctx, func(ctx context.Context) (io.ReadCloser, error) {
 		return b.source(t).Blob(ctx, d, r)
 	})

@@ -44,6 +44,9 @@ func (c Cache) Names(ctx context.Context, path string, uid int, layers []userfil
 	ownKey, sharedKey := recordKeys(path, uid)
 	defer c.Store.Lock(ctx, ownKey)() // tasks that start together compare once
 	own, shared := c.load(ownKey), c.load(sharedKey)
+	if c.OnReread != nil && len(layers) == 1 && c.wasRestamped(layers[0], own[layers[0].Key]) {
+		c.OnReread()
+	}
 	names := make([]ztoc.Digest, len(layers))
 	g := panics.NewGroup()
 	g.SetLimit(parallelLayers)
@@ -59,6 +62,11 @@ func (c Cache) Names(ctx context.Context, path string, uid int, layers []userfil
 		c.save(path, uid, layers, func(i int) naming { return naming{layers[i].Digest, layers[i].Inodes, names[i]} })
 	}
 	return names
+}
+
+// wasRestamped reports whether a layer has another identity than before, and a tenth of it is cached under the earlier one.
+func (c Cache) wasRestamped(l userfile.Layer, earlier naming) bool {
+	return earlier.Name.IsIdentity() && earlier.Identity != l.Digest && c.Store.Present(ztoc.BlobRef{Digest: earlier.Name, Size: l.Size}) > max(l.Size/10, chunkSize)
 }
 
 // Remember records the names that another node has given to the layers of a path, in case this one resolves it next.

@@ -153,10 +153,11 @@ func (r *Resolver) resolvers(job string, q Request) []string {
 	return planner.Resolver(job, r.candidates(q))
 }
 
-// open opens the repository of ref, which is the request's image or a pinned form of it.
-func (r *Resolver) open(ref string, q Request) (origin.Repository, error) {
+// open opens the repository of ref, which is the request's image or a pinned form of it. onReread is as in filecache.Cache.
+func (r *Resolver) open(ref string, q Request, onReread func()) (origin.Repository, error) {
 	if q.File() != "" {
-		return q.OpenFile(origin.FileOptions{Import: r.importLayer, Identify: !r.HashFiles, History: filecache.Cache{Store: r.Image.Store}})
+		history := filecache.Cache{Store: r.Image.Store, OnReread: onReread}
+		return q.OpenFile(origin.FileOptions{Import: r.importLayer, Identify: !r.HashFiles, History: history})
 	}
 	return r.Repository(ref, q.Secret)
 }

@@ -114,13 +114,16 @@ type result struct {
 	confirmed   []ztoc.Digest
 }
 
+const rereadSentence = "it is read from its file system again, because its attributes have changed since it was cached; " +
+	"do not chmod, link, touch or copy it in each job"
+
 // resolve makes the spec on this node. It runs originWait while it queries the image's origin.
 func (r *Resolver) resolve(ctx context.Context, q Request, originWait *stopwatch.Stopwatch) (res result, err error) {
 	if q.Hosts, err = r.Node.LocateAll(ctx, q.Hosts); err != nil {
 		r.Node.Log.Warn("cannot find the address of every node", "job", q.Job, "cause", err)
 	}
 	ref := r.arrayImage(ctx, q, originWait)
-	repo, err := r.open(ref, q)
+	repo, err := r.open(ref, q, func() { res.fallback = rereadSentence })
 	if err != nil {
 		return res, err
 	}

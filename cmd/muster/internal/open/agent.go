@@ -49,14 +49,16 @@ func (p Opener) lease(ctx context.Context, q control.StageRequest, o image.Optio
 	if q.Job != "" {
 		q.IdleNodes = launch.Environment(os.Environ()).IdleNodes()
 	}
-	fallback := func(img origin.Image) (fetch.Origin, error) {
-		watched := p
+	watched := p
+	watched.onDownload = func(int64) {}
+	options := agent.LeaseOptions{Socket: p.Config.Agent.Socket, OnFileRead: func(bytes int64) { watched.onDownload(bytes) }}
+	options.Direct = func(img origin.Image) (fetch.Origin, error) {
 		if q.Job != "" && q.OwnCopy != img.Digest { // an own copy is read without the agent anyway
 			watched.onDownload = watchDownloads(img)
 		}
 		return watched.repository(img.Ref)
 	}
-	img, lease, err := agent.OpenLeased(ctx, agent.LeaseOptions{Socket: p.Config.Agent.Socket, Direct: fallback}, q, o)
+	img, lease, err := agent.OpenLeased(ctx, options, q, o)
 	if err != nil {
 		return nil, nil, err
 	}

@@ -154,7 +154,7 @@ func agentFailed(name string, err error) string {
 }
 
 // watchDownloads returns a value for Opener.onDownload. It adds a sentence to the job's report once a lease has taken a tenth of its
-// image from the registry, and not from the agent.
+// image from the registry or the file, and not from the agent.
 func watchDownloads(img origin.Image) func(bytes int64) {
 	var total atomic.Int64
 	record := func() {
