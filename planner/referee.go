@@ -30,11 +30,13 @@ type View struct {
 	RegistryRate float64 // bytes per second of one registry request; 0: unknown
 	Starved      bool    // the node is short of CPU, so its measurements say nothing about its parents
 	Background   bool    // nobody is waiting, so the node and its parents limit their rates on purpose
+	ReadsWait    bool    // programs are waiting for data. In the background, a parent that is slow to send is then left too
 }
 
 // A Referee decides which parents a node leaves, by one rule: the next source would deliver the remaining bytes much
 // sooner. The next source is expected to be as fast as the best parent has been, and gains nothing before most other
-// parents have finished.
+// parents have finished. An only parent is compared with the registry, and so is each parent of a background download for
+// which programs are waiting.
 //
 // The rule must hold for a while. Time counts more while the parent is sending, because it is then slow itself. Time
 // that it waits for data counts less the further it is from the root, so the node next to a fault acts first and its
@@ -81,7 +83,16 @@ func (r *Referee) Review(v View, feeds []*Feed) []string {
 	why := make([]string, len(feeds))
 	for i, f := range feeds {
 		acceptable := max(othersFactor*others, leaveFactor*f.remaining()/nextRate) + leaveGain.Seconds()
-		f.accrue(v, elapsed, f.needs()/acceptable)
+		isExcused := v.Starved || v.Background
+		// Without other parents that run at full speed, only the registry shows what a source can deliver.
+		lacksComparison := r.parents == 1
+		if v.Background {
+			lacksComparison = v.ReadsWait
+		}
+		if lacksComparison && f.isOutpacedBy(v.RegistryRate) {
+			acceptable, isExcused = leaveFactor*f.remaining()/v.RegistryRate+leaveGain.Seconds(), v.Starved
+		}
+		f.accrue(isExcused, elapsed, f.needs()/acceptable)
 		switch idle := v.Now.Sub(f.advanced); {
 		case idle > timeout || f.lag >= maxLag && idle > silentAfter:
 			why[i] = fmt.Sprintf("nothing for %.0f s", idle.Seconds())
@@ -122,15 +133,20 @@ func (f *Feed) measure(v View, elapsed time.Duration) {
 }
 
 // accrue updates the feed's lag. excess is the time that it needs, divided by the time that is acceptable.
-func (f *Feed) accrue(v View, elapsed time.Duration, excess float64) {
+func (f *Feed) accrue(isExcused bool, elapsed time.Duration, excess float64) {
 	sending := f.Waited - f.lastWaited
 	f.lastWaited = f.Waited
-	if excess <= 1 || v.Starved || v.Background {
+	if excess <= 1 || isExcused {
 		f.lag = 0
 		return
 	}
 	f.lag += time.Duration(float64(elapsed) / (1 + depthDiscount*float64(f.Depth)))
 	f.lag += time.Duration(float64(sending) * min(sendingWeight*excess*excess, maxSendingWeight))
+}
+
+// isOutpacedBy reports whether the parent is far below a rate even for the data that it has ready.
+func (f *Feed) isOutpacedBy(rate float64) bool {
+	return f.Waited >= LookEvery && outpaceFactor*float64(f.Bytes) < rate*f.Waited.Seconds()
 }
 
 func (f *Feed) remaining() float64 { return float64(max(0, f.Wanted-f.Got)) }

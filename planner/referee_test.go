@@ -239,3 +239,42 @@ func TestSilentOnlyParentIsLeftWhileOtherDataArrives(t *testing.T) {
 		}
 	}
 }
+
+// Each parent sends at the given rate, with 1 GB left. A parent that is rate-limited receives as slowly, but sends what it has at once.
+func TestRegistryIsTheComparisonWhereNoParentIs(t *testing.T) {
+	for name, c := range map[string]struct {
+		view        View
+		rates       []float64
+		rateLimited bool
+		want        bool
+	}{
+		"only parent":                 {View{RegistryRate: 100e6}, []float64{1e6}, false, true},
+		"only parent, a bit slower":   {View{RegistryRate: 100e6}, []float64{50e6}, false, false},
+		"only parent, own link":       {View{RegistryRate: 1e6}, []float64{1e6}, false, false},
+		"only parent, starved":        {View{RegistryRate: 100e6, Starved: true}, []float64{1e6}, false, false},
+		"background":                  {View{RegistryRate: 100e6, Background: true}, []float64{1e6, 50e6}, false, false},
+		"background with reads":       {View{RegistryRate: 100e6, Background: true, ReadsWait: true}, []float64{1e6, 50e6}, false, true},
+		"rate-limited, despite reads": {View{RegistryRate: 100e6, Background: true, ReadsWait: true}, []float64{1e6, 50e6}, true, false},
+	} {
+		var r Referee
+		var feeds []*Feed
+		for range c.rates {
+			feeds = append(feeds, &Feed{Wanted: 1e9})
+		}
+		left := false
+		for at := LookEvery; at < 3*time.Second && !left; at += LookEvery {
+			for i, f := range feeds {
+				f.Got = int64(c.rates[i] * at.Seconds())
+				f.Bytes, f.Waited = f.Got, at
+				if c.rateLimited {
+					f.Waited = at / 100
+				}
+			}
+			c.view.Now = time.Unix(0, 0).Add(at)
+			left = r.Review(c.view, feeds)[0] != ""
+		}
+		if left != c.want {
+			t.Errorf("%s: left is %v", name, left)
+		}
+	}
+}

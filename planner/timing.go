@@ -32,6 +32,8 @@ const (
 	othersFactor = 1.5
 	leaveGain    = 2500 * time.Millisecond
 
+	outpaceFactor = 4 // by which the registry must be faster than a parent's sending, where it is the only comparison
+
 	maxLag           = 4400 * time.Millisecond // weighted time for which it may be behind
 	depthDiscount    = 0.25                    // per hop from the root
 	sendingWeight    = 0.2                     // times the square of how far it is behind

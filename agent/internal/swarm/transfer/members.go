@@ -15,6 +15,7 @@ import (
 	"github.com/muster-hpc/muster/agent/internal/swarm/resolve"
 	"github.com/muster-hpc/muster/internal/await"
 	"github.com/muster-hpc/muster/internal/interval"
+	"github.com/muster-hpc/muster/internal/stopwatch"
 	"github.com/muster-hpc/muster/peer"
 	"github.com/muster-hpc/muster/planner"
 	"github.com/muster-hpc/muster/ztoc"
@@ -32,6 +33,7 @@ type members struct {
 	ctx        context.Context // of the job
 	background await.Group
 	slowParent atomic.Pointer[string] // the first that this node has left as too slow
+	readsWait  stopwatch.Stopwatch    // runs while a program waits for data that this node lacks
 }
 
 func newMembers(ctx context.Context, node *cluster.Node, p *resolve.Plan, t *progress.Tracker) *members {

@@ -21,6 +21,10 @@ func (s *Session) Read(ctx context.Context, n int, r ztoc.Range, ahead bool, sen
 	if s.selector.current().onDemand && !s.Blobs[n].Have(r) {
 		defer s.announceIfComplete(n)
 	}
+	if !ahead && !s.Blobs[n].Have(r) {
+		s.readsWait.Start()
+		defer s.readsWait.Stop()
+	}
 	var wg sync.WaitGroup
 	defer wg.Wait()
 	fetching, stop := context.WithCancelCause(ctx)

@@ -22,13 +22,17 @@ func (s *Session) SlowParent() string {
 // reviewParents ends the streams that the Referee rejects, until the download ends.
 func (d *download) reviewParents() {
 	var referee planner.Referee
+	readsWaited := d.readsWait.Elapsed()
 	for {
 		starved, err := d.node.Measured.Sleep(d.ctx, planner.LookEvery)
 		if err != nil {
 			return
 		}
+		before := readsWaited
+		readsWaited = d.readsWait.Elapsed()
 		d.review(&referee, planner.View{
-			Now: time.Now(), Received: d.Progress.Received(), RegistryRate: d.router.registry.link.Rate(planner.DefaultRun),
+			ReadsWait: readsWaited > before,
+			Now:       time.Now(), Received: d.Progress.Received(), RegistryRate: d.router.registry.link.Rate(planner.DefaultRun),
 			Starved: starved, Background: d.budgeted() || d.router.registry.trickles(), // in both cases, healthy parents are slow
 		})
 	}
