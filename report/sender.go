@@ -1,13 +1,53 @@
 package report
 
-import "strings"
+import (
+	"slices"
+	"strings"
+)
 
 // tooSlow is part of the LatePeer.Why of a peer that was slow, and not silent.
 const tooSlow = "far behind the other sources"
 
-// slowSender returns the only node that others have left for its slowness, if that explains some seconds, and otherwise "". Two
-// must agree, or it could be the receiver's link. They must have used the origin too, or the sender could have been waiting for that.
-func slowSender(hosts []Host, seconds float64) (sender string) {
+// slowSender returns the only node of the job whose slow sending explains some seconds, and otherwise "".
+func slowSender(hosts []Host, seconds float64) string {
+	sender := measuredSender(hosts, seconds)
+	if sender == "" {
+		sender = abandonedSender(hosts, seconds)
+	}
+	fetcher, _ := slowSoleFetcher(hosts, seconds)
+	receivesSlowly := sender == slowLink(hosts, seconds) || sender == fetcher.Host // and so has little to send
+	if receivesSlowly {
+		return ""
+	}
+	return sender
+}
+
+// measuredSender returns the only node that took much of some seconds to send what it had ready, to a node whose other sources were
+// much faster. Those show that the receiver's link was not the limit.
+func measuredSender(hosts []Host, seconds float64) (sender string) {
+	var longest float64
+	for _, h := range hosts {
+		peer := h.Work.SlowestPeer
+		waited := peer.Waited.Seconds()
+		isOutpaced := faster*rate(peer.Bytes, waited) <= max(peer.OthersRate, workOf(h).origins)
+		if !isOutpaced || waited < noticeable*seconds {
+			continue
+		}
+		if sender != "" && peer.Host != sender {
+			return ""
+		}
+		sender, longest = peer.Host, max(longest, waited)
+	}
+	isInJob := slices.ContainsFunc(hosts, func(h Host) bool { return h.Host == sender }) // others limit their rate on purpose
+	if longest < enough*seconds || !isInJob {
+		return ""
+	}
+	return sender
+}
+
+// abandonedSender returns the only node that others have left for its slowness. Two must agree, or it could be the receiver's link. They
+// must have used the origin too, or the sender could have been waiting for that.
+func abandonedSender(hosts []Host, seconds float64) (sender string) {
 	var witnesses int
 	var longest float64
 	for _, h := range hosts {
@@ -25,9 +65,7 @@ func slowSender(hosts []Host, seconds float64) (sender string) {
 			witnesses++
 		}
 	}
-	fetcher, _ := slowSoleFetcher(hosts, seconds)
-	receivesSlowly := sender == slowLink(hosts, seconds) || sender == fetcher.Host // and so has little to send
-	if witnesses < 2 || longest < enough*seconds || receivesSlowly {
+	if witnesses < 2 || longest < enough*seconds {
 		return ""
 	}
 	return sender

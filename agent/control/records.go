@@ -53,11 +53,22 @@ type Work struct {
 	Origin  time.Duration `json:"origin"`  // waiting for the origin
 	Peer    time.Duration `json:"peer"`    // pieces were on their way from other hosts
 	Paced   int64         `json:"paced"`   // bytes of these pieces
+	// SlowestPeer is the part of Peer and Paced of the host that was waited for longest.
+	SlowestPeer PeerWork `json:"slowestPeer,omitzero"`
 	// Paused is how long the agent did not run, as when it was stopped or swapped out. The other times may include that.
 	Paused time.Duration `json:"paused,omitempty"`
 	// Busy and IOWait are shares of the host's processors that worked, or had nothing to do because of disks.
 	Busy   float64 `json:"busy"`
 	IOWait float64 `json:"ioWait"`
+}
+
+// PeerWork says how fast a peer has sent the data that it had ready.
+type PeerWork struct {
+	Host   string        `json:"host"`
+	Waited time.Duration `json:"waited"`
+	Bytes  int64         `json:"bytes"`
+	// OthersRate is the bytes per second of the fastest other peer, or 0.
+	OthersRate float64 `json:"othersRate,omitempty"`
 }
 
 // Names of points in HostState.Phases; the others are parts of the work.

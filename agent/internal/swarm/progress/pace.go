@@ -1,15 +1,23 @@
 package progress
 
 import (
+	"sync"
 	"sync/atomic"
 	"time"
 
+	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/peer"
 )
 
-// A Pace measures how fast a node receives data that its peers have ready. Concurrent streams share the node's link, so the time in
-// which several of them wait counts once. The time is a lower bound: a stream that delivers ends the others' waits too.
+// A Pace measures how fast a node receives data that its peers have ready, from all of them and from each.
 type Pace struct {
+	meter
+	peers sync.Map // name → *meter
+}
+
+// A meter adds up streams. They share a link, so the time in which several of them wait counts once. The time is a lower bound: a stream
+// that delivers ends the others' waits too.
+type meter struct {
 	bytes  atomic.Int64
 	waited atomic.Int64 // nanoseconds
 	until  atomic.Int64 // when the latest wait ended, in nanoseconds since clockStart
@@ -23,18 +31,49 @@ func (p *Pace) Next(s *peer.Stream) (peer.Event, error) {
 	e, err := s.Next()
 	bytes, waited := s.Pace()
 	p.add(bytes-bytesBefore, waited-waitedBefore)
+	p.of(s.Host().Name).add(bytes-bytesBefore, waited-waitedBefore)
 	return e, err
 }
 
+func (p *Pace) of(name string) *meter {
+	m, ok := p.peers.Load(name)
+	if !ok {
+		m, _ = p.peers.LoadOrStore(name, new(meter))
+	}
+	return m.(*meter)
+}
+
+// minSample is the bytes from which a peer's rate says something about the network.
+const minSample = 1 << 20
+
+// slowestPeer returns the peer that was waited for longest.
+func (p *Pace) slowestPeer() (slowest control.PeerWork) {
+	var all []control.PeerWork
+	for name, value := range p.peers.Range {
+		m := value.(*meter)
+		w := control.PeerWork{Host: name.(string), Waited: time.Duration(m.waited.Load()), Bytes: m.bytes.Load()}
+		all = append(all, w)
+		if w.Waited > slowest.Waited {
+			slowest = w
+		}
+	}
+	for _, w := range all {
+		if w.Host != slowest.Host && w.Bytes >= minSample && w.Waited > 0 {
+			slowest.OthersRate = max(slowest.OthersRate, float64(w.Bytes)/w.Waited.Seconds())
+		}
+	}
+	return slowest
+}
+
 // add counts bytes whose wait ends now.
-func (p *Pace) add(bytes int64, waited time.Duration) {
+func (m *meter) add(bytes int64, waited time.Duration) {
 	if bytes == 0 && waited == 0 {
 		return
 	}
 	now := int64(time.Since(clockStart))
-	if previous := p.until.Swap(now); previous != 0 {
+	if previous := m.until.Swap(now); previous != 0 {
 		waited = min(waited, max(0, time.Duration(now-previous)))
 	}
-	p.bytes.Add(bytes)
-	p.waited.Add(int64(waited))
+	m.bytes.Add(bytes)
+	m.waited.Add(int64(waited))
 }

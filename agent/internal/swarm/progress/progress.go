@@ -201,7 +201,8 @@ func (t *Tracker) pausedWhileFetching() time.Duration {
 
 func (t *Tracker) networkWork() control.Work {
 	origin := min(time.Duration(t.RegistryWait.Load()), t.RegistryBusy.Elapsed()) // concurrent requests count once
-	return control.Work{Origin: origin, Peer: time.Duration(t.PeerPace.waited.Load()), Paced: t.PeerPace.bytes.Load()}
+	pace := &t.PeerPace
+	return control.Work{Origin: origin, Peer: time.Duration(pace.waited.Load()), Paced: pace.bytes.Load(), SlowestPeer: pace.slowestPeer()}
 }
 
 // usage is a sample of the node's cumulative counters.

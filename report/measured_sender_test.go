@@ -1,0 +1,34 @@
+package report
+
+import (
+	"testing"
+	"time"
+
+	"github.com/muster-hpc/muster/agent/control"
+)
+
+// Each node has fetched 10 MB from the registry, and waited 10 s for 10 MB from a peer.
+func TestSlowSenderIsNamedOnlyBesideAFasterSource(t *testing.T) {
+	node := func(name, peer string, registry time.Duration) Host {
+		h := Host{Host: name, Work: control.Work{Origin: registry}}
+		h.Bytes.Origin = 10e6
+		if peer != "" {
+			h.Work.SlowestPeer = control.PeerWork{Host: peer, Waited: 10 * time.Second, Bytes: 10e6}
+		}
+		return h
+	}
+	const fast, slow = 100 * time.Millisecond, 8 * time.Second
+	for name, c := range map[string]struct {
+		hosts []Host
+		want  string
+	}{
+		"one receiver":          {[]Host{node("a", "b", fast), node("b", "", slow)}, "b"},
+		"the receiver's link":   {[]Host{node("a", "b", slow), node("b", "", fast)}, ""},
+		"both directions":       {[]Host{node("a", "b", fast), node("b", "a", fast)}, ""},
+		"a node of another job": {[]Host{node("a", "outside", fast), node("b", "outside", fast)}, ""},
+	} {
+		if got := slowSender(c.hosts, 10); got != c.want {
+			t.Errorf("%s: the slow sender is %q, want %q", name, got, c.want)
+		}
+	}
+}
