@@ -48,10 +48,11 @@ type View struct {
 //
 // A Referee reads no clock and does no I/O, so the simulator decides as agents do. It is used by one goroutine.
 type Referee struct {
-	last    time.Time // of the previous review
-	left    int       // parents that it has left
-	parents int       // the most at one time, including those
-	best    float64   // the highest rate of any of them
+	last     time.Time // of the previous review
+	left     int       // parents that it has left
+	parents  int       // the most at one time, including those
+	best     float64   // the highest rate of any of them
+	bestPace float64   // likewise, for the data that they had ready
 }
 
 // Judge is Review for a caller with no other sign of starvation than that it calls late. all is View.Received.
@@ -71,6 +72,9 @@ func (r *Referee) Review(v View, feeds []*Feed) []string {
 	for _, f := range feeds {
 		f.measure(v, elapsed)
 		r.best = max(r.best, f.rate)
+		if f.Bytes >= minElsewhere {
+			r.bestPace = max(r.bestPace, float64(f.Bytes)/max(f.Waited, time.Microsecond).Seconds())
+		}
 	}
 	nextRate := max(r.best, minNextRate)
 	if v.RegistryRate > 0 { // in the end, it replaces the parent
@@ -80,16 +84,19 @@ func (r *Referee) Review(v View, feeds []*Feed) []string {
 	if v.Background {
 		timeout = BackgroundStallTimeout
 	}
+	// Without other parents that run at full speed, the registry shows what a source can deliver.
+	usesRegistry, reference := r.parents == 1, v.RegistryRate
+	if v.Background {
+		usesRegistry = v.ReadsWait
+	}
+	if r.parents > 1 { // parents that share this node's link all send slowly
+		reference = min(reference, r.bestPace)
+	}
 	why := make([]string, len(feeds))
 	for i, f := range feeds {
 		acceptable := max(othersFactor*others, leaveFactor*f.remaining()/nextRate) + leaveGain.Seconds()
 		isExcused := v.Starved || v.Background
-		// Without other parents that run at full speed, only the registry shows what a source can deliver.
-		lacksComparison := r.parents == 1
-		if v.Background {
-			lacksComparison = v.ReadsWait
-		}
-		if lacksComparison && f.isOutpacedBy(v.RegistryRate) {
+		if usesRegistry && f.isOutpacedBy(reference) {
 			acceptable, isExcused = leaveFactor*f.remaining()/v.RegistryRate+leaveGain.Seconds(), v.Starved
 		}
 		f.accrue(isExcused, elapsed, f.needs()/acceptable)

@@ -254,6 +254,7 @@ func TestRegistryIsTheComparisonWhereNoParentIs(t *testing.T) {
 		"only parent, starved":        {View{RegistryRate: 100e6, Starved: true}, []float64{1e6}, false, false},
 		"background":                  {View{RegistryRate: 100e6, Background: true}, []float64{1e6, 50e6}, false, false},
 		"background with reads":       {View{RegistryRate: 100e6, Background: true, ReadsWait: true}, []float64{1e6, 50e6}, false, true},
+		"parents on one full link":    {View{RegistryRate: 100e6, Background: true, ReadsWait: true}, []float64{9e6, 20e6, 20e6, 20e6, 20e6}, false, false},
 		"rate-limited, despite reads": {View{RegistryRate: 100e6, Background: true, ReadsWait: true}, []float64{1e6, 50e6}, true, false},
 	} {
 		var r Referee

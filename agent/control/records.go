@@ -53,7 +53,8 @@ type Work struct {
 	Origin  time.Duration `json:"origin"`  // waiting for the origin
 	Peer    time.Duration `json:"peer"`    // pieces were on their way from other hosts
 	Paced   int64         `json:"paced"`   // bytes of these pieces
-	// SlowestPeer is the part of Peer and Paced of the host that was waited for longest.
+	// SlowestPeer is the part of Peer and Paced of the peer that was waited for longest. In Waits, it covers only the time
+	// since the node became ready.
 	SlowestPeer PeerWork `json:"slowestPeer,omitzero"`
 	// Paused is how long the agent did not run, as when it was stopped or swapped out. The other times may include that.
 	Paused time.Duration `json:"paused,omitempty"`

@@ -45,7 +45,8 @@ func (s *Store) HoldSpace(blobs []ztoc.BlobRef) (release func()) {
 			continue
 		}
 		h := f.held.Load()
-		if isShared := h.join(); isShared {
+		isShared := h.join()
+		if isShared {
 			all = append(all, h)
 			continue
 		}

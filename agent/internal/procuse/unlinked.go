@@ -26,7 +26,8 @@ func measureUnlinked(dirs []string) map[string]int64 {
 	byOwner := map[uint32][]string{}
 	for _, dir := range dirs {
 		var st unix.Stat_t
-		if unix.Lstat(dir, &st) == nil {
+		err := unix.Lstat(dir, &st)
+		if err == nil {
 			byOwner[st.Uid] = append(byOwner[st.Uid], dir)
 		}
 	}
@@ -34,10 +35,11 @@ func measureUnlinked(dirs []string) map[string]int64 {
 	processes, _ := procfs.AllProcs()
 	for _, p := range processes {
 		var st unix.Stat_t
-		if err := unix.Stat(fmt.Sprint("/proc/", p.PID), &st); err != nil || len(byOwner[st.Uid]) == 0 {
+		err := unix.Stat(fmt.Sprint("/proc/", p.PID), &st)
+		owned := byOwner[st.Uid]
+		if err != nil || len(owned) == 0 {
 			continue
 		}
-		owned := byOwner[st.Uid]
 		descriptors, _ := p.FileDescriptors() // the process may have exited
 		for _, fd := range descriptors {
 			link := fmt.Sprintf("/proc/%d/fd/%d", p.PID, fd)

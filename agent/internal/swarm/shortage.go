@@ -81,7 +81,7 @@ func (sw *Swarm) spaceUsers(except *Job) []string {
 		parts = append(parts, fmt.Sprintf("%d pinned with %.1f MB", len(pins), float64(pinnedBytes(sw.o.Store, pins))/1e6))
 	}
 	st := sw.o.Store
-	caches := withUnlinked(except.ctx, measureCaches(st.UserStores()))
+	caches := withUnlinked(sw.ctx, measureCaches(st.UserStores()))
 	elsewhere := largestCaches(caches)
 	if isFullOfOtherFiles(st) {
 		parts = slices.Insert(parts, 0, fmt.Sprintf("other files fill the disk, where the cache has only %.1f MB", float64(st.Used())/1e6))

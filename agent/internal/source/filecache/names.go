@@ -64,9 +64,11 @@ func (c Cache) Names(ctx context.Context, path string, uid int, layers []userfil
 	return names
 }
 
-// wasRestamped reports whether a layer has another identity than before, and a tenth of it is cached under the earlier one.
+// wasRestamped reports whether a layer has another identity than when this node last resolved it, and a tenth of it is cached.
 func (c Cache) wasRestamped(l userfile.Layer, earlier naming) bool {
-	return earlier.Name.IsIdentity() && earlier.Identity != l.Digest && c.Store.Present(ztoc.BlobRef{Digest: earlier.Name, Size: l.Size}) > max(l.Size/10, chunkSize)
+	isOwnIdentity := earlier.Inodes != "" && earlier.Name.IsIdentity() // Remember has only the name
+	cached := ztoc.BlobRef{Digest: earlier.Name, Size: l.Size}
+	return isOwnIdentity && earlier.Identity != l.Digest && c.Store.Present(cached) > max(l.Size/10, chunkSize)
 }
 
 // Remember records the names that another node has given to the layers of a path, in case this one resolves it next.

@@ -2,7 +2,9 @@ package userfile
 
 import (
 	"errors"
+	"io"
 	"os"
+	"time"
 
 	"golang.org/x/sys/unix"
 )
@@ -14,17 +16,20 @@ import (
 // minHeader covers the superblock of a squashfs and the header of a SIF, with their creation time or UUID.
 const minHeader = 128
 
+// attributeTimeout is more than the second for which FUSE servers let the kernel cache attributes by default.
+const attributeTimeout = 3 * time.Second
+
 var errDetached = errors.New("the attributes are not those of the open file")
 
 // isDetached interprets the result of stat.
-func (f *File) isDetached(file *os.File, now Entry, statErr error) bool {
-	if _, staysOpen := f.source.(openFile); !staysOpen {
+func (f *File) isDetached(now Entry, statErr error) bool {
+	if !f.mayDetach {
 		return false
 	}
 	if statErr != nil {
 		return errors.Is(statErr, unix.ENOENT) || errors.Is(statErr, unix.ESTALE)
 	}
-	return now.Number != f.want.Number && hasLocalInodeNumbers(file)
+	return now.Number != f.want.Number
 }
 
 // detach makes all further reads use readDetached. It returns ErrChanged if the header has not been read.
@@ -44,9 +49,18 @@ func (f *File) detach(file *os.File) error {
 
 // readDetached reads up to the end of the opened version. Servers that open the path again for each read fail the check of the header.
 func (f *File) readDetached(file *os.File, p []byte, off int64) (int, error) {
-	n, err := file.ReadAt(p[:max(0, min(int64(len(p)), f.want.Size-off))], off)
-	if err != nil || f.header.Load().compare(file) != nil {
-		return 0, ErrChanged
+	p = p[:max(0, min(int64(len(p)), f.want.Size-off))]
+	n, err := file.ReadAt(p, off)
+	// The kernel ends reads at the size of a smaller replacement. Once the cached attributes expire, it asks for those of the open file.
+	for deadline := time.Now().Add(attributeTimeout); err == io.EOF && time.Now().Before(deadline); {
+		time.Sleep(attributeTimeout / 30)
+		n, err = file.ReadAt(p, off)
 	}
-	return n, nil
+	if err == nil {
+		err = f.header.Load().compare(file)
+	}
+	if err == io.EOF {
+		err = ErrChanged
+	}
+	return n, err
 }

@@ -45,6 +45,9 @@ func TestAnotherNodeReplacesAnOpenFileOnFUSE(t *testing.T) {
 		"replaced": {change: func(path string) error {
 			return errors.Join(os.WriteFile(path+".new", next, 0o644), os.Rename(path+".new", path))
 		}},
+		"replaced by a smaller one": {change: func(path string) error {
+			return errors.Join(os.WriteFile(path+".new", next[:size/8], 0o644), os.Rename(path+".new", path))
+		}},
 		"removed": {change: os.Remove},
 		"renamed and recreated": {change: func(path string) error {
 			return errors.Join(os.Rename(path, path+".old"), os.WriteFile(path, next, 0o644))

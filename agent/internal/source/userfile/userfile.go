@@ -42,8 +42,10 @@ type File struct {
 	source  source
 	want    Stat
 	guard   guard
-	reread  atomic.Int64         // bytes that comparisons have read since a read last needed none
-	header  atomic.Pointer[read] // set once the file is detached
+	reread  atomic.Int64 // bytes that comparisons have read since a read last needed none
+
+	mayDetach bool                 // the file stays open, on a file system whose server may identify files by their paths
+	header    atomic.Pointer[read] // set once the file is detached
 }
 
 // A source gives workers a descriptor of a file.
@@ -82,6 +84,7 @@ func Open(ctx context.Context, path string, user *User) (*File, error) {
 		}
 		exposeMappedWrites(file)
 		f = newFile(w, openFile{file}, st.Stat)
+		f.mayDetach = hasLocalInodeNumbers(file)
 		return nil
 	})
 	if err != nil {
@@ -187,7 +190,7 @@ func (f *File) readChecked(file *os.File, p []byte, off int64) (int, stamp, erro
 // check returns the stamp of file, or ErrChanged if its attributes show that it is not the wanted version.
 func (f *File) check(file *os.File) (stamp, error) {
 	now, err := f.workers.stat(file)
-	if f.isDetached(file, now, err) {
+	if f.isDetached(now, err) {
 		return stamp{}, errDetached
 	}
 	if err != nil {

@@ -46,19 +46,27 @@ func (p *Pace) of(name string) *meter {
 // minSample is the bytes from which a peer's rate says something about the network.
 const minSample = 1 << 20
 
-// slowestPeer returns the peer that was waited for longest.
-func (p *Pace) slowestPeer() (slowest control.PeerWork) {
-	var all []control.PeerWork
-	for name, value := range p.peers.Range {
-		m := value.(*meter)
-		w := control.PeerWork{Host: name.(string), Waited: time.Duration(m.waited.Load()), Bytes: m.bytes.Load()}
-		all = append(all, w)
+// byPeer returns the totals of each peer.
+func (p *Pace) byPeer() map[string]control.PeerWork {
+	all := map[string]control.PeerWork{}
+	for key, value := range p.peers.Range {
+		name, m := key.(string), value.(*meter)
+		all[name] = control.PeerWork{Host: name, Waited: time.Duration(m.waited.Load()), Bytes: m.bytes.Load()}
+	}
+	return all
+}
+
+// slowestPeer returns the peer that was waited for longest since an earlier result of byPeer, which may be nil.
+func (p *Pace) slowestPeer(since map[string]control.PeerWork) (slowest control.PeerWork) {
+	all := p.byPeer()
+	for name, w := range all {
+		w.Waited, w.Bytes = w.Waited-since[name].Waited, w.Bytes-since[name].Bytes
 		if w.Waited > slowest.Waited {
 			slowest = w
 		}
 	}
-	for _, w := range all {
-		if w.Host != slowest.Host && w.Bytes >= minSample && w.Waited > 0 {
+	for name, w := range all {
+		if slowest.Waited > 0 && name != slowest.Host && w.Bytes >= minSample && w.Waited > 0 {
 			slowest.OthersRate = max(slowest.OthersRate, float64(w.Bytes)/w.Waited.Seconds())
 		}
 	}

@@ -43,9 +43,10 @@ type Tracker struct {
 	version             int
 	waits               waitLog
 	changed             await.Signal
-	work                *control.Work // set when the job becomes ready or fails
-	busyUntilReady      time.Duration // the value of RegistryBusy when the job became ready
-	followedUntilReady  time.Duration // likewise, of Following
+	work                *control.Work               // set when the job becomes ready or fails
+	busyUntilReady      time.Duration               // the value of RegistryBusy when the job became ready
+	followedUntilReady  time.Duration               // likewise, of Following
+	peersUntilReady     map[string]control.PeerWork // likewise, of PeerPace
 	pausedUntilComplete time.Duration
 }
 
@@ -119,6 +120,7 @@ func (t *Tracker) Reach(r, want control.Ready) (finished bool) {
 		s.Phase, s.Took, s.Present, t.work = control.PhaseDone, now, s.Total, &work
 		t.waits.downtime = t.RegistryDown.Elapsed()
 		t.busyUntilReady, t.followedUntilReady = t.RegistryBusy.Elapsed(), t.Following.Elapsed()
+		t.peersUntilReady = t.PeerPace.byPeer()
 		if s.Ready != control.Complete {
 			s.Present = min(s.Total, t.Cached.Load()+t.Received())
 		}
@@ -182,6 +184,9 @@ func (t *Tracker) Waits() control.Waits {
 	}
 	work := t.networkWork()
 	work.Write = t.waits.writes
+	if t.waits.reads > 0 {
+		work.SlowestPeer = t.PeerPace.slowestPeer(t.peersUntilReady)
+	}
 	if t.work != nil {
 		work.Paused = max(0, t.pausedWhileFetching()-t.work.Paused)
 	}
@@ -201,8 +206,7 @@ func (t *Tracker) pausedWhileFetching() time.Duration {
 
 func (t *Tracker) networkWork() control.Work {
 	origin := min(time.Duration(t.RegistryWait.Load()), t.RegistryBusy.Elapsed()) // concurrent requests count once
-	pace := &t.PeerPace
-	return control.Work{Origin: origin, Peer: time.Duration(pace.waited.Load()), Paced: pace.bytes.Load(), SlowestPeer: pace.slowestPeer()}
+	return control.Work{Origin: origin, Peer: time.Duration(t.PeerPace.waited.Load()), Paced: t.PeerPace.bytes.Load()}
 }
 
 // usage is a sample of the node's cumulative counters.
@@ -228,7 +232,7 @@ func (t *Tracker) measure() control.Work {
 	now, then := t.usage(), t.baseline
 	w := t.networkWork()
 	w.Write, w.Written = now.write-then.write, now.written-then.written
-	w.Paused = now.paused - then.paused
+	w.Paused, w.SlowestPeer = now.paused-then.paused, t.PeerPace.slowestPeer(nil)
 	if all := now.all - then.all; all > 0 {
 		w.Busy, w.IOWait = min(1, (now.busy-then.busy)/all), (now.iowait-then.iowait)/all
 	}

@@ -123,7 +123,8 @@ func (r *Resolver) resolve(ctx context.Context, q Request, originWait *stopwatch
 		r.Node.Log.Warn("cannot find the address of every node", "job", q.Job, "cause", err)
 	}
 	ref := r.arrayImage(ctx, q, originWait)
-	repo, err := r.open(ref, q, func() { res.fallback = rereadSentence })
+	var isReread bool
+	repo, err := r.open(ref, q, func() { isReread = true })
 	if err != nil {
 		return res, err
 	}
@@ -199,6 +200,9 @@ func (r *Resolver) resolve(ctx context.Context, q Request, originWait *stopwatch
 	// A pull needs all layers anyway, and nobody waits for cached ones.
 	if !q.ForCopy && found.Fallback != "" && len(r.missingLayers(found.Image)) > 0 {
 		res.fallback = found.Fallback
+	}
+	if isReread && !found.Image.IsDirectory() {
+		res.fallback = rereadSentence
 	}
 	if q.Delegation != "" {
 		r.outcomes.Put(q.Delegation, &outcome{found.Offline, res.fallback}, registryTimeout)

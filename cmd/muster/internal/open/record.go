@@ -30,7 +30,7 @@ const SlowStart = 2 * time.Second
 // A soloRecord is the history record for a node that opens its image directly. For other nodes, the agent or jobswarm.Join writes
 // the record.
 //
-// The record is saved only if the container started slowly or reads had to wait for data. Otherwise, a job array or a loop that starts many
+// The record is saved only if the container started slowly or after a fallback, or reads had to wait for data. Otherwise, a job array or a loop that starts many
 // containers would flood the home directory with writes.
 type soloRecord struct {
 	jobswarm.Recorder
@@ -39,9 +39,10 @@ type soloRecord struct {
 	fetching stopwatch.Stopwatch // runs while a request for layer data is in progress
 
 	// The attempts to share the image that have failed, the end of the last one, and its error.
-	attempts  []control.Phase
-	aloneFrom time.Duration
-	failure   string
+	attempts   []control.Phase
+	aloneFrom  time.Duration
+	failure    string
+	wasRefused bool // by the agent, whose record then says that the start has failed
 }
 
 // record completes the record of a start. A parallel launch gets one only after a fallback, because its swarm has recorded the rest.
@@ -57,7 +58,7 @@ func (p Opener) record(s *soloRecord, l launch.Launch, img *image.Image, direct 
 	case err != nil && lacksRecord && !p.StagedOnly:
 		s.failed(err)
 	case err != nil || !direct:
-	case isSingle || img.Fallback != "":
+	case isSingle || img.Fallback != "" || s.wasRefused:
 		s.record.State.Fallback, s.record.State.Offline = img.Fallback, img.Offline
 		s.opened(img)
 	}
@@ -184,6 +185,10 @@ func (s *soloRecord) sharingFailed(err error) {
 	if !errors.Is(err, jobswarm.ErrNoPeers) {
 		attempt.Name, s.failure = control.PartRetry, err.Error()
 	}
+	_, isAnswer := errors.AsType[*control.Error](err)
+	if isAnswer && !errors.Is(err, control.ErrNoAgent) {
+		s.wasRefused = true
+	}
 	s.attempts, s.aloneFrom = append(s.attempts, attempt), attempt.End
 }
 
@@ -204,7 +209,7 @@ func (s *soloRecord) endStart(w control.StartWait, part string) {
 	w.Spans = append(s.attempts, control.Phase{Name: part, Start: s.aloneFrom, End: s.record.State.Took})
 	w.Resolving, w.Fetching, w.Failure = max(0, w.Resolving-s.aloneFrom), s.fetching.Elapsed(), s.failure
 	s.record.StartWait = &w
-	if s.Launch.Waited.Total()+s.record.State.Took >= SlowStart || s.record.State.Fallback != "" || part == control.PartPull {
+	if s.Launch.Waited.Total()+s.record.State.Took >= SlowStart || s.record.State.Fallback != "" || s.wasRefused || part == control.PartPull {
 		lifecycle.WaitBriefly(s.Save)
 	}
 }

@@ -6,7 +6,6 @@ import (
 	"io"
 	"slices"
 	"strings"
-	"time"
 
 	"github.com/muster-hpc/muster/cmd/muster/internal/cli/units"
 	"github.com/muster-hpc/muster/report"
@@ -69,17 +68,8 @@ func (g group) longestWait() (seconds float64) {
 	return seconds
 }
 
-// hasFailed reports whether a stage has failed, and no fallback has provided its image.
 func (g group) hasFailed() bool {
-	return slices.ContainsFunc(g, func(r *report.Report) bool {
-		var replaced int
-		for _, other := range g {
-			if other != r && other.Image == r.Image && other.Began.Add(time.Duration(other.Makespan*1e9)).After(r.Began) {
-				replaced += other.Ready
-			}
-		}
-		return r.Failed > replaced
-	})
+	return slices.ContainsFunc(g, func(r *report.Report) bool { return r.Failed > 0 })
 }
 
 // waiting gives the group's node-seconds and their cost.

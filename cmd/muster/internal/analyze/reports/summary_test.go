@@ -107,20 +107,3 @@ func TestHeterogeneousJobGetsATotalAndEachComponent(t *testing.T) {
 		t.Errorf("%+v", s)
 	}
 }
-
-func TestMemberThatFellBackHasNotFailed(t *testing.T) {
-	began := time.Unix(1e9, 0)
-	failed := &report.Report{Image: "app:1", Began: began, Nodes: 1, Failed: 1}
-	for name, c := range map[string]struct {
-		other report.Report
-		want  bool
-	}{
-		"the task's own download": {report.Report{Image: "app:1", Began: began.Add(-time.Second), Makespan: 3, Ready: 1}, false},
-		"an earlier step":         {report.Report{Image: "app:1", Began: began.Add(-time.Minute), Makespan: 3, Ready: 1}, true},
-		"another image":           {report.Report{Image: "tool:1", Began: began.Add(time.Second), Ready: 1}, true},
-	} {
-		if got := (group{failed, &c.other}).hasFailed(); got != c.want {
-			t.Errorf("beside %s, failed is %v", name, got)
-		}
-	}
-}

@@ -35,7 +35,7 @@ type Pull struct {
 	Download float64 `json:"download,omitempty"`
 }
 
-// registryRate returns the bytes per second that the hosts of one run have downloaded together, or 0 if that was not measured.
+// registryRate returns the bytes per second that the nodes of one run have downloaded together, or 0 if that was not measured.
 func registryRate(pulls []Pull, first time.Time, bytes int64) float64 {
 	var seconds float64
 	for _, p := range pulls {

@@ -143,6 +143,9 @@ func addWork(r *control.Record, pulls []control.Record) {
 		r.Waits.Reads, r.Waits.Origin = r.Waits.Reads+p.Waits.Reads, r.Waits.Origin+p.Waits.Origin
 		w.Peer, w.Paced = w.Peer+p.Work.Peer, w.Paced+p.Work.Paced
 		w.Paused = max(w.Paused, p.Work.Paused)
+		if p.Work.SlowestPeer.Waited > w.SlowestPeer.Waited {
+			w.SlowestPeer = p.Work.SlowestPeer
+		}
 		w.Busy, w.IOWait = max(w.Busy, p.Work.Busy), max(w.IOWait, p.Work.IOWait)
 	}
 }
