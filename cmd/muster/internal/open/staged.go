@@ -16,6 +16,7 @@ import (
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/cmd/internal/sharedfs"
+	"github.com/muster-hpc/muster/cmd/muster/internal/account"
 	"github.com/muster-hpc/muster/cmd/muster/internal/config/registries"
 	"github.com/muster-hpc/muster/cmd/muster/internal/container/apptainer"
 	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
@@ -119,7 +120,7 @@ func isNodesOwnCopy(path string) bool {
 
 // IsInHome reports whether a path leads into the home directory. It ignores HOME=/, which is common for accounts without a home.
 func IsInHome(path string) bool {
-	home := os.Getenv("HOME")
+	home := account.Home()
 	return home != "/" && hostpath.ContainsReal(home, path)
 }
 

@@ -16,6 +16,7 @@ import (
 	"github.com/google/renameio/v2"
 	"golang.org/x/sys/unix"
 
+	"github.com/muster-hpc/muster/cmd/muster/internal/account"
 	"github.com/muster-hpc/muster/internal/hostpath"
 	"github.com/muster-hpc/muster/ztoc"
 )
@@ -69,12 +70,12 @@ func (s Site) configDir() string {
 	if dir := s.Getenv("CONFIGDIR"); dir != "" {
 		return dir
 	}
-	home, name := os.Getenv("HOME"), ".apptainer"
+	home, name := account.Home(), ".apptainer"
 	if s.Singularity {
 		name = ".singularity"
 	}
-	if account, err := user.Current(); err == nil && (s.Singularity || home == "") {
-		home = account.HomeDir
+	if who, err := user.Current(); err == nil && (s.Singularity || home == "") {
+		home = who.HomeDir
 	}
 	if home == "" {
 		return ""

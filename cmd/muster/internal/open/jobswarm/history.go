@@ -16,6 +16,7 @@ import (
 
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/store"
+	"github.com/muster-hpc/muster/cmd/muster/internal/account"
 	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
 	"github.com/muster-hpc/muster/internal/credhelper"
 )
@@ -40,10 +41,9 @@ type storedRecord struct {
 }
 
 // HistoryDir returns the directory of the records of the user's jobs.
-func HistoryDir() (string, error) { return historyDir(os.Getenv) }
+func HistoryDir() (string, error) { return historyDir(account.Home(), os.Getenv) }
 
-func historyDir(getenv func(string) string) (string, error) {
-	home := getenv("HOME")
+func historyDir(home string, getenv func(string) string) (string, error) {
 	if home == "" {
 		return "", errors.New("$HOME is not defined")
 	}

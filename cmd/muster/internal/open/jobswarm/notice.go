@@ -91,7 +91,7 @@ func WasTold(getenv func(string) string, job, subject string) bool {
 	if array := ArrayJob(getenv); array != "" {
 		job, subject = array, arraySubject(subject)
 	}
-	root, err := historyDir(getenv)
+	root, err := historyDir(getenv("HOME"), getenv)
 	if err != nil {
 		return false
 	}

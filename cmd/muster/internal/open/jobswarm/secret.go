@@ -10,6 +10,7 @@ import (
 	"path/filepath"
 	"syscall"
 
+	"github.com/muster-hpc/muster/cmd/muster/internal/account"
 	"github.com/muster-hpc/muster/internal/hostpath"
 )
 
@@ -19,6 +20,9 @@ const secretSize = 32
 // home directory.
 func Secret() ([]byte, error) {
 	dir, err := os.UserConfigDir()
+	if home := account.Home(); err != nil && home != "" && os.Getenv("XDG_CONFIG_HOME") == "" {
+		dir, err = filepath.Join(home, ".config"), nil
+	}
 	if err != nil {
 		return nil, err
 	}

@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"github.com/muster-hpc/muster/agent/control"
+	"github.com/muster-hpc/muster/cmd/muster/internal/account"
 	"github.com/muster-hpc/muster/cmd/muster/internal/scheduler/job"
 	"github.com/muster-hpc/muster/cmd/muster/internal/scheduler/queue"
 	"github.com/muster-hpc/muster/jobhooks"
@@ -91,7 +92,7 @@ func (r *Hooks) fluxEvent(ctx context.Context, line []byte, prefetched map[strin
 func (r *Hooks) notifyFluxNodes(ctx context.Context, j jobhooks.Job) {
 	n := notice{Event: jobEnded, Job: j, Timeout: announceTimeout}
 	if len(j.Hosts) > 0 {
-		who, _ := job.AccountOf(ctx, j.UID)
+		who, _ := account.Of(ctx, j.UID)
 		n.Event, n.Job.GID = jobPlanned, who.GID
 	}
 	if err := r.deliver(ctx, n, 0); err != nil {

@@ -13,6 +13,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/muster-hpc/muster/agent/control"
+	"github.com/muster-hpc/muster/cmd/muster/internal/account"
 	"github.com/muster-hpc/muster/cmd/muster/internal/scheduler/hook"
 	"github.com/muster-hpc/muster/cmd/muster/internal/scheduler/job"
 	"github.com/muster-hpc/muster/jobhooks"
@@ -54,7 +55,7 @@ func (r *Hooks) notify(ctx context.Context, n notice) error {
 
 // IsSlurmUser reports whether uid is the account in hooks.slurm-user.
 func (r *Hooks) IsSlurmUser(ctx context.Context, uid uint32) bool {
-	who, ok := job.AccountOf(ctx, uid)
+	who, ok := account.Of(ctx, uid)
 	return ok && who.Name == r.Hooks.SlurmUser
 }
 

@@ -17,6 +17,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/cmd/muster/internal/account"
 	"github.com/muster-hpc/muster/cmd/muster/internal/scheduler/hook"
 	"github.com/muster-hpc/muster/jobhooks"
 )
@@ -37,7 +38,7 @@ const (
 func (l Lookup) Credentials(ctx context.Context, j jobhooks.Job, environ []string) map[string]string {
 	ctx, cancel := context.WithTimeout(ctx, credentialsTimeout)
 	defer cancel()
-	who, ok := AccountOf(ctx, j.UID)
+	who, ok := account.Of(ctx, j.UID)
 	if !ok || !filepath.IsAbs(who.Home) {
 		return nil
 	}
@@ -66,7 +67,7 @@ func (l Lookup) OwnerCredentials(ctx context.Context, job, image string, uid, gi
 func (l Lookup) MayDiffer(ctx context.Context, j jobhooks.Job) bool {
 	ctx, cancel := context.WithTimeout(ctx, lookupTimeout)
 	defer cancel()
-	who, ok := AccountOf(ctx, j.UID)
+	who, ok := account.Of(ctx, j.UID)
 	if !ok || !filepath.IsAbs(who.Home) || !mayFindAny(ctx, j.UID, j.GID, origin.CredentialFiles(who.Home, j.UID)...) {
 		return ctx.Err() != nil
 	}
@@ -76,7 +77,7 @@ func (l Lookup) MayDiffer(ctx context.Context, j jobhooks.Job) bool {
 
 // hookAsUser returns the output of 'muster hook NAME IMAGE', run as the job's user with all their groups. The process is
 // abandoned if it hangs in the home directory.
-func (l Lookup) hookAsUser(ctx context.Context, j jobhooks.Job, who Account, environ []string, name string) ([]byte, error) {
+func (l Lookup) hookAsUser(ctx context.Context, j jobhooks.Job, who account.Account, environ []string, name string) ([]byte, error) {
 	exe, _ := os.Executable() // without one, the command does not start
 	cmd := exec.CommandContext(ctx, cmp.Or(l.Program, exe), "--config", os.DevNull, "hook", name, j.Image)
 	cmd.Dir = "/"

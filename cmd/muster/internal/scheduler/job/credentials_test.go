@@ -4,6 +4,8 @@ import (
 	"os"
 	"path/filepath"
 	"testing"
+
+	"github.com/muster-hpc/muster/cmd/muster/internal/account"
 )
 
 // A login is looked for with its user's rights: root may be nobody in his home, and must find nothing for him in others'.
@@ -44,7 +46,7 @@ func TestMayFindAny(t *testing.T) {
 }
 
 func TestUnknownUserIsNotInRootsGroup(t *testing.T) {
-	if who, ok := AccountOf(t.Context(), 4000000123); ok || who.GID != noGroup {
+	if who, ok := account.Of(t.Context(), 4000000123); ok || who.GID != account.NoGroup {
 		t.Errorf("%+v, %v", who, ok)
 	}
 }

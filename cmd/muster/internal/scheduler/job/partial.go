@@ -8,6 +8,8 @@ import (
 	"path/filepath"
 	"syscall"
 	"time"
+
+	"github.com/muster-hpc/muster/cmd/muster/internal/account"
 )
 
 // PartialSavePrefix starts the name of a saved container until it is complete. While such a file exists, a symbolic link of
@@ -34,7 +36,7 @@ func removePartialSaves(dir string, uid uint32) error {
 	cmd := exec.CommandContext(ctx, "/bin/rm", append([]string{"-f", "--"}, files...)...)
 	cmd.Dir, cmd.Env = "/", []string{}
 	if os.Geteuid() != int(uid) {
-		who, _ := AccountOf(ctx, uid)
+		who, _ := account.Of(ctx, uid)
 		cmd.SysProcAttr = &syscall.SysProcAttr{Credential: &syscall.Credential{Uid: uid, Gid: who.GID, Groups: groupsOf(ctx, who.Name)}}
 	}
 	done := make(chan error, 1)

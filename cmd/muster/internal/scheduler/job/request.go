@@ -12,6 +12,7 @@ import (
 
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/runtime"
+	"github.com/muster-hpc/muster/cmd/muster/internal/account"
 	"github.com/muster-hpc/muster/cmd/muster/internal/container/dialect"
 	"github.com/muster-hpc/muster/cmd/muster/internal/container/jobopts"
 	"github.com/muster-hpc/muster/cmd/muster/internal/container/shareddirs"
@@ -44,7 +45,7 @@ func (s *Request) EnsureHome(ctx context.Context) {
 	if s.Getenv("HOME") != "" {
 		return
 	}
-	if who, ok := AccountOf(ctx, s.UID); ok {
+	if who, ok := account.Of(ctx, s.UID); ok {
 		s.Environ = append(s.Environ, "HOME="+who.Home)
 	}
 }

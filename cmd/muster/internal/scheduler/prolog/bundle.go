@@ -8,6 +8,7 @@ import (
 
 	"github.com/muster-hpc/muster/agent"
 	"github.com/muster-hpc/muster/agent/runtime"
+	"github.com/muster-hpc/muster/cmd/muster/internal/account"
 	"github.com/muster-hpc/muster/cmd/muster/internal/scheduler/job"
 	"github.com/muster-hpc/muster/jobhooks"
 )
@@ -23,7 +24,7 @@ func (r *Hooks) writeBundle(ctx context.Context, j jobhooks.Job) error {
 	if err != nil {
 		return err
 	}
-	who, _ := job.AccountOf(ctx, j.UID)
+	who, _ := account.Of(ctx, j.UID)
 	var binds []string
 	for _, b := range append([]string{"/tmp", "/var/tmp"}, r.Entry.Binds...) {
 		if _, err := os.Stat(b); err == nil { // not the home directory, whose file system may hang

@@ -12,6 +12,7 @@ import (
 
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/store"
+	"github.com/muster-hpc/muster/cmd/muster/internal/account"
 	"github.com/muster-hpc/muster/cmd/muster/internal/scheduler/job"
 	"github.com/muster-hpc/muster/cmd/muster/internal/scheduler/queue"
 	"github.com/muster-hpc/muster/jobhooks"
@@ -52,7 +53,7 @@ func (r *Hooks) FluxProlog(ctx context.Context) error {
 	if err != nil { // the agent knows this node, and the job's shells know the others
 		r.Logf("job %s: %v", j.ID, err)
 	}
-	who, _ := job.AccountOf(ctx, j.UID)
+	who, _ := account.Of(ctx, j.UID)
 	s.User, s.GID = who.Name, who.GID
 	p := prolog{Job: s.Job, invalid: invalid, deadline: r.Hooks.Deadline, limit: r.Hooks.Deadline}
 	var mounts sync.WaitGroup
