@@ -131,7 +131,9 @@ func newReport(stage control.Record, run []*visit, earlier map[string]*Earlier) 
 		}
 	}
 	r.Began, r.Step = first.Began.Add(time.Duration(first.start-instant(first.Began))), first.Step
-	if !first.asked && first.Job != prestageJob {
+	// A lease that was renewed after an agent's restart has only reads.
+	hasReads := slices.ContainsFunc(run, func(v *visit) bool { return v.reads() > 0 })
+	if !first.asked && !hasReads && first.Job != prestageJob {
 		r.Notes = append(r.Notes, "no wait for this image is recorded, as when it is fetched for a queued job, in the background, or outside any job")
 	}
 	seeds := seedBytes{}

@@ -151,3 +151,16 @@ func TestOneNodesWaitDoesNotBlameTheRegistry(t *testing.T) {
 		t.Errorf("%v, %+v", err, r)
 	}
 }
+
+// After an agent's restart, a running program's lease is a new stage that no start has waited for.
+func TestRenewedLeaseIsNotCalledAPrefetch(t *testing.T) {
+	for reads, wantNote := range map[time.Duration]bool{0: true, 2 * second: false} {
+		stage, hosts := stageOf(1)
+		c := &hosts[0].Records[0]
+		c.StartWait, c.Waits.Reads = &control.StartWait{}, reads
+		r, err := report.Of(stage, hosts, 0)
+		if err != nil || strings.Contains(strings.Join(r.Notes, " "), "no wait for this image") != wantNote {
+			t.Errorf("after reads of %v: %v, %q", reads, err, r.Notes)
+		}
+	}
+}

@@ -9,6 +9,7 @@ import (
 	"os"
 	"runtime"
 	"strconv"
+	"slices"
 	"strings"
 	"time"
 
@@ -28,6 +29,18 @@ import (
 func isDocker(uri string) bool { return strings.HasPrefix(uri, "docker://") }
 
 func isRemote(uri string) bool { return isDocker(uri) || strings.HasPrefix(uri, "oras://") }
+
+// transports are those that the real programs also accept without "//".
+var transports = []string{
+	"docker", "docker-archive", "docker-daemon", "http", "https", "instance", "ipfs", "library", "oci", "oci-archive", "oras", "shub",
+}
+
+// hasTransport reports whether an image argument is a URI. Any other colon is part of a path, as in samtools:1.17.
+func hasTransport(arg string) bool {
+	scheme, rest, hasColon := strings.Cut(arg, ":")
+	isKnown := hasColon && slices.Contains(transports, scheme)
+	return isKnown || strings.HasPrefix(rest, "//")
+}
 
 // A source is an image in a registry, and its place in the real program's cache.
 type source struct {

@@ -182,7 +182,7 @@ func (c *call) checkUseful() error {
 		return errors.New("the source is not a docker:// image")
 	case isRemote(arg):
 		return nil
-	case strings.Contains(arg, ":"):
+	case hasTransport(arg):
 		return errors.New("the image is not from a registry")
 	}
 	file, err := filepath.Abs(c.ImageArg())

@@ -85,6 +85,23 @@ func (g group) waiting() string {
 	return fmt.Sprintf("%.1f node-seconds (%s)", seconds, units.Dollars(dollars))
 }
 
+// repeatedDownloads returns a sentence, after a blank, for each image of which the stages have taken well over one copy together. No single
+// stage can know that.
+func (g group) repeatedDownloads() (sentences string) {
+	const noticeable, minExtra = 1.25, 4 << 20
+	for _, same := range groupBy(g, func(r *report.Report) string { return cmp.Or(r.Digest, r.Image) }) {
+		var taken, size int64
+		for _, r := range same {
+			taken, size = taken+r.Bytes.Origin, max(size, r.Size)
+		}
+		if size > 0 && taken-size >= minExtra && float64(taken) >= noticeable*float64(size) {
+			sentences += fmt.Sprintf(" Together they took %.1f copies of %s from its source; to avoid that, stage or pull it before the job.",
+				float64(taken)/float64(size), same[0].Image)
+		}
+	}
+	return sentences
+}
+
 // A summary introduces the reports of a job that has several.
 type summary struct {
 	Total   string   // empty for a single report
@@ -116,6 +133,9 @@ func summarize(all []*report.Report, everyReport bool) (summaries []summary) {
 				name = jobOf(g[0])
 			}
 			s.Total = fmt.Sprintf("Job %s waited %s in %d stages.", name, g.waiting(), len(g))
+		}
+		if s.Total != "" {
+			s.Total += g.repeatedDownloads()
 		}
 		if !everyReport {
 			s.Reports = members[0]

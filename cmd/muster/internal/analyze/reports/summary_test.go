@@ -107,3 +107,18 @@ func TestHeterogeneousJobGetsATotalAndEachComponent(t *testing.T) {
 		t.Errorf("%+v", s)
 	}
 }
+
+func TestSummaryCountsTheCopiesOfAllMembers(t *testing.T) {
+	for each, want := range map[int64]string{20e6: "", 40e6: "2.0 copies of app:1"} {
+		var all []*report.Report
+		for i := range 3 {
+			r := &report.Report{Job: fmt.Sprint("slurm-", i), PartOf: "7", Member: fmt.Sprint("7_", i), Image: "app:1", Size: 60e6}
+			r.Bytes.Origin = each
+			all = append(all, r)
+		}
+		got := summarize(all, false)[0].Total
+		if !strings.Contains(got, want) || strings.Contains(got, "copies") != (want != "") {
+			t.Errorf("with %d bytes each: %s", each, got)
+		}
+	}
+}
