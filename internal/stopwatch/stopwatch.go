@@ -50,29 +50,33 @@ func (s *Stopwatch) Elapsed() time.Duration {
 	return s.total
 }
 
-// Watch calls report each time the elapsed time has grown by at least step, and passes it the increase. When ctx ends, Watch
+// Watch calls report each time the elapsed time has grown by at least step, and passes it the increase. It reports a tenth of step as
+// soon as the stopwatch has been idle for as long, so that the receiver knows about when the time passed. When ctx ends, Watch
 // returns the time not yet reported. It sets no timers while the stopwatch is idle. Only one Watch may run at a time.
 func (s *Stopwatch) Watch(ctx context.Context, step time.Duration, report func(added time.Duration)) (rest time.Duration) {
-	var reported time.Duration
+	var reported, before time.Duration
 	for {
 		// Call nextStart before Elapsed, so that a run cannot end unnoticed between the two calls.
 		started := s.nextStart()
 		added := s.Elapsed() - reported
+		isWorthReporting, wasIdle := added >= step/10, added == before
+		before = added
+		isDue := added >= step || wasIdle
 		switch {
 		case ctx.Err() != nil:
 			return added
-		case added >= step:
+		case isWorthReporting && isDue:
 			report(added)
-			reported += added
+			reported, before = reported+added, 0
 			continue
-		case started != nil:
+		case started != nil && !isWorthReporting:
 			select {
 			case <-started:
 			case <-ctx.Done():
 			}
 		}
 		select {
-		case <-time.After(max(step-added, step/10)):
+		case <-time.After(step / 10):
 		case <-ctx.Done():
 		}
 	}

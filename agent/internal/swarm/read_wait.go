@@ -16,8 +16,7 @@ func (sw *Swarm) ReadWait(c control.Caller, q control.ReadWaitRequest) error {
 		if q.Mounting > 0 {
 			j.AddMountWait(q.Mounting)
 		}
-		// Do not save the record for a wait of less than a second. A mount reports such a short wait only when it is ending, and the record
-		// is saved at the end of the job anyway.
+		// Do not save the record for a wait of less than a second. The record is saved at the end of the job anyway.
 		if added >= time.Second && j.Progress.Done() {
 			j.saveHistory()
 		}
