@@ -19,7 +19,7 @@ const (
 
 // A Delay is a phase that made a whole start slow.
 type Delay struct {
-	Phase   string  `json:"phase"`   // start, requeue, request, rendezvous, retry, resolve, index, checks, mount, download, pull, other task, pod or read
+	Phase   string  `json:"phase"`   // start, requeue, request, rendezvous, retry, resolve, index, checks, mount, download, pull, other task, later step, pod or read
 	Seconds float64 `json:"seconds"` // duration on the node that waited longest
 	Cause   string  `json:"cause"`
 	Remedy  string  `json:"remedy"`
@@ -135,7 +135,8 @@ func (e explainer) lateStart() []Delay {
 	waitedElsewhere := slices.ContainsFunc(e.witnesses(), func(v *visit) bool {
 		return v.State.Host == last.Host && strings.Contains(v.State.Fallback, failedAgent)
 	})
-	if isExplained || waitedElsewhere || last.Start < max(slowStart, delayShare*e.r.Makespan) {
+	hasAsked := slices.ContainsFunc(e.run, func(v *visit) bool { return v.State.Host == last.Host && v.asked })
+	if isExplained || waitedElsewhere || !hasAsked || last.Start < max(slowStart, delayShare*e.r.Makespan) {
 		return nil
 	}
 	cause := fmt.Sprintf("node %s began later than the others, which does not count as waiting for the image", last.Host)
@@ -203,13 +204,20 @@ func (e explainer) causeOf(phase string, seconds float64) Delay {
 	if needsData && retried.phases[phaseRetry]-e.longest.phases[phaseRetry] >= enough*seconds {
 		e.longest, phase = retried, phaseRetry
 	}
-	needsCredentials := phase == phaseRequest || phase == phaseResolve
+	isLater := phase == control.PartLaterStep || phase == control.PartSubsetStep
+	needsCredentials := isLater || phase == phaseRequest || phase == phaseResolve
 	if needsCredentials && e.most(func(v *visit) float64 { return measured(v.Record).CredentialHelper.Seconds() }) >= enough*seconds {
-		return Delay{Kind: causeHelper, Cause: "your credential helper was slow", Remedy: "have it cache its token, or store the credentials in your auth file"}
+		d := Delay{Kind: causeHelper, Cause: "your credential helper was slow", Remedy: "have it cache its token, or store the credentials in your auth file"}
+		if isLater {
+			d.Cause += " in later steps"
+		}
+		return d
 	}
 	switch phase {
 	case phaseRequest:
 		return e.unexplained("before the agent of node %s got the request")
+	case control.PartLaterStep, control.PartSubsetStep:
+		return e.unexplained("before the agent of node %s got the requests of later steps")
 	case control.PartRendezvous:
 		return e.rendezvous(seconds)
 	case control.PartOtherTask:
@@ -352,7 +360,11 @@ func (e explainer) withoutIndex(image string, seconds float64) Delay {
 		Remedy: fmt.Sprintf("run 'muster index push %s' once, so that jobs start before the download ends; without push access, "+
 			"later jobs get the index if index.location is set; otherwise %s", shellWord(image), e.by.prestage(image)),
 	}
-	if slices.ContainsFunc(e.indexers(), func(v *visit) bool { return strings.Contains(v.State.Fallback, failedLookup) }) {
+	switch {
+	case slices.ContainsFunc(e.indexers(), func(v *visit) bool { return measured(v.Record).NoSeekPoints }):
+		d.Cause = "the image's compression has no seek points for a layer index" + effect
+		d.Remedy = "push the image with gzip or zstd:chunked layers and run 'muster index push' for it, or " + e.by.prestage(image)
+	case slices.ContainsFunc(e.indexers(), func(v *visit) bool { return strings.Contains(v.State.Fallback, failedLookup) }):
 		d.Cause = "the lookup of the image's layer index failed" + effect
 		d.Remedy = "see the note on that lookup, or " + e.by.prestage(image)
 	}

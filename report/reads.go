@@ -119,7 +119,9 @@ func (e explainer) mostFetchersFinishedEarly() bool {
 func (v *visit) originWaitOfReads() float64 {
 	wait := v.Waits.Origin.Seconds()
 	if v.Asked != control.Mounted {
-		wait += max(0, measured(v.Record).Fetching.Seconds()-time.Duration(v.end-instant(v.Began)).Seconds())
+		fetching, betweenWaits := measured(v.Record).Fetching.Seconds(), time.Duration(v.end-v.start).Seconds()-length(v.own)
+		afterWaits := fetching - time.Duration(v.end-instant(v.Began)).Seconds()
+		wait += max(0, afterWaits, min(betweenWaits, fetching-length(v.own)))
 	}
 	return wait
 }

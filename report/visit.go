@@ -45,6 +45,7 @@ type visit struct {
 	start, end int64 // of the first and the last wait
 	released   int64
 	own        []span             // sorted and disjoint
+	unshared   []span             // the part of own for which the run's other nodes did not wait
 	phases     map[string]float64 // the seconds of own
 	failure    control.Error      // of the last attempt that failed
 
@@ -106,6 +107,9 @@ func (v *visit) addWait(phase string, s span) {
 	if s.End > s.Start {
 		v.phases[phase] += length([]span{s})
 		v.own, v.end = interval.Union(append(v.own, s)), s.End
+		if phase == control.PartSubsetStep {
+			v.unshared = interval.Union(append(v.unshared, s))
+		}
 	}
 }
 
@@ -132,7 +136,12 @@ func (v *visit) took() float64 {
 	if !v.asked || v.Asked == podsRunning {
 		return v.State.Took.Seconds()
 	}
-	return length(v.own) + v.unwaited()
+	return length(v.own) - v.laterSteps() + v.unwaited()
+}
+
+// laterSteps returns the seconds that steps have waited although the image was ready.
+func (v *visit) laterSteps() float64 {
+	return v.phases[control.PartLaterStep] + v.phases[control.PartSubsetStep]
 }
 
 // unwaited returns the seconds in which the job did something else after its prolog's deadline, until the image was mounted. A higher
@@ -143,7 +152,7 @@ func (v *visit) unwaited() float64 {
 	if !hadProlog || !wasMounted || !v.asked {
 		return 0
 	}
-	return max(0, time.Duration(instant(v.Began.Add(mounted))-v.start).Seconds()-length(v.own))
+	return max(0, time.Duration(instant(v.Began.Add(mounted))-v.start).Seconds()-length(v.own)+v.laterSteps())
 }
 
 // isRetriedBy reports whether the job went on waiting between v and the node's next visit. ends are when the job has

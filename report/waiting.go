@@ -79,7 +79,8 @@ func chargeWaitsForPeers(runs [][]*visit) {
 	for _, run := range runs {
 		var blocked []span // when any node of the run was waiting
 		for _, v := range run {
-			blocked = append(blocked, v.own...)
+			_, shared := interval.Split(v.own, v.unshared)
+			blocked = append(blocked, shared...)
 		}
 		blocked = interval.Union(blocked)
 		for _, v := range run {

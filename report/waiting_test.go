@@ -215,3 +215,46 @@ func TestEventsSayWhereTheImageCameFrom(t *testing.T) {
 		}
 	}
 }
+
+// Two nodes have the image after 1 s. A minute later, a step waits 6 s on the first.
+func TestLaterStepsCount(t *testing.T) {
+	for name, want := range map[string]float64{control.PartLaterStep: 14, control.PartSubsetStep: 8} {
+		stage, hosts := stageOf(2)
+		for i := range hosts {
+			c := &hosts[i].Records[0]
+			c.Began, c.StartWait = stage.Began, &control.StartWait{Spans: []control.Phase{{End: second}}}
+		}
+		w := hosts[0].Records[0].StartWait
+		w.Spans, w.CredentialHelper = append(w.Spans, control.Phase{Name: name, Start: 60 * second, End: 66 * second}), 6*second
+		r, err := report.Of(stage, hosts, 0)
+		if err != nil {
+			t.Fatal(err)
+		}
+		near(t, name, r.Waiting, want)
+		near(t, "makespan", r.Makespan, 1)
+		if len(r.Delays) != 1 || !strings.Contains(r.Delays[0].Cause, "helper was slow in later steps") {
+			t.Errorf("%s: %+v", name, r.Delays)
+		}
+	}
+}
+
+// The registry is busy for 8 s. The first step reads for 3 of them, and the second waits for the other 5.
+func TestReadsBeforeAStepThatWaitsForTheWholeImage(t *testing.T) {
+	r := onOneNode(t, 1, func(_ int, c *control.Record) {
+		c.Asked, c.Waits = control.Complete, control.Waits{Reads: 3 * second}
+		c.StartWait = &control.StartWait{Fetching: 8 * second, Spans: []control.Phase{{End: second / 10}, {Start: 3500 * time.Millisecond, End: 8500 * time.Millisecond}}}
+	})[0]
+	if r.Reads.Source != "registry" {
+		t.Errorf("%+v", r.Reads)
+	}
+}
+
+func TestNoIndexIsAdvisedForLayersThatCannotHaveOne(t *testing.T) {
+	r := onOneNode(t, 1, func(_ int, c *control.Record) {
+		c.StartWait.Unindexed, c.StartWait.NoSeekPoints = c.Image, true
+		c.State.Phases = []control.Phase{{Name: control.PointResolved}}
+	})[0]
+	if len(r.Delays) != 1 || !strings.HasPrefix(r.Delays[0].Remedy, "push the image with gzip") {
+		t.Errorf("%+v", r.Delays)
+	}
+}

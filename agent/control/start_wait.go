@@ -20,13 +20,15 @@ type StartWait struct {
 	Fetching  time.Duration `json:"fetching,omitempty"`
 	// Unindexed is the name of the image if one of its layers had to be downloaded for lack of a layer index.
 	Unindexed string `json:"unindexed,omitempty"`
+	// NoSeekPoints says that the largest such layer cannot have an index.
+	NoSeekPoints bool `json:"noSeekPoints,omitempty"`
 	// Failure is the error of the last request that had to be repeated before the image was resolved. FailedAt is when it
 	// failed, or when the pause after that ended.
 	Failure  string        `json:"failure,omitempty"`
 	FailedAt time.Duration `json:"failedAt,omitempty"`
 	// Downtime is how long requests for data were failing, until the job last waited.
 	Downtime time.Duration `json:"downtime,omitempty"`
-	// CredentialHelper is as in StageRequest.
+	// CredentialHelper is as in StageRequest, for all steps together.
 	CredentialHelper time.Duration `json:"credentialHelper,omitempty"`
 }
 
@@ -50,6 +52,12 @@ const PartPull = "pull"
 
 // PartOtherTask is the time in which a command waited for another task to download or convert the image.
 const PartOtherTask = "other task"
+
+// The names of spans in which a step waited, as for its credential helper, before it asked for an image that was ready.
+const (
+	PartLaterStep  = "later step"
+	PartSubsetStep = "later step on some nodes" // the stage's other nodes have not waited for it
+)
 
 // PartResolve is the time in which a command looked up the image's tag by itself.
 const PartResolve = "resolve"

@@ -47,7 +47,7 @@ func (a *app) updateIndexRemedy(ctx context.Context, r *report.Report) {
 		r.Delays[i].Remedy = fmt.Sprintf("run 'muster index push --to-location %s' once, because no index of it was found in %s", r.Image, location)
 	case a.hasOwnIndex(ctx, ref):
 		r.Delays[i].Remedy = fmt.Sprintf("for a scheduler's jobs with an image and for other users, run 'muster index push %s' once, "+
-			"or set index.location; none is needed for your own commands, which have kept the index", r.Image)
+			"or set index.location; none is needed for your own commands on nodes without an agent, which have kept the index", r.Image)
 	}
 }
 

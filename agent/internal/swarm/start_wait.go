@@ -14,7 +14,13 @@ func (j *Job) BeginWait(q resolve.Request) (end func()) {
 	if q.Waited < 0 || q.Announced || q.Delegation != "" || !delaysAJob(q) {
 		return func() {}
 	}
-	return j.Progress.BeginWait(&j.swarm.Log.Waiting, q.Step, q.Waited)
+	end = j.Progress.BeginWait(&j.swarm.Log.Waiting, q.Step, q.Waited)
+	name := control.PartLaterStep
+	if len(q.Hosts) < len(j.Request().Hosts) {
+		name = control.PartSubsetStep
+	}
+	j.Progress.AddLaterWait(&j.swarm.Log.Waiting, name, q.Waited, q.CredentialHelper)
+	return end
 }
 
 // AddMountWait records the time that a user's process has just taken to open the staged image.
@@ -42,7 +48,8 @@ func (j *Job) addWaits(r *control.Record) {
 		w.Spans, w.Resolving = append([]control.Phase{lookup}, w.Spans...), w.Resolving-lookup.Start
 	}
 	s, q := &r.State, j.Request()
-	r.StartWait.IdleNodes, r.StartWait.CredentialHelper = q.IdleNodes, q.CredentialHelper
+	r.StartWait.IdleNodes = q.IdleNodes
+	r.StartWait.CredentialHelper += q.CredentialHelper
 	if w := r.StartWait; q.ForCopy && s.Phase != control.PhaseFailed {
 		w.Fetching = j.Progress.RegistryBusy.Elapsed()
 		for i, span := range w.Spans {

@@ -127,8 +127,8 @@ func (j *Job) summary() control.Record {
 		if r.State.Ready != control.Complete && r.State.Bytes.Origin > 0 { // a lazy start may be over before this is known
 			r.State.Fallback = cmp.Or(r.State.Fallback, j.whyNotShared())
 		}
-		if p.LargestUnindexed() >= 0 {
-			r.StartWait.Unindexed = q.Image
+		if n := p.LargestUnindexed(); n >= 0 {
+			r.StartWait.Unindexed, r.StartWait.NoSeekPoints = q.Image, j.indexes.IsDerived(n)
 		}
 	}
 	r.Hosts = recordedHosts(q)

@@ -71,6 +71,25 @@ func TestStepAwaitsCompleteImage(t *testing.T) {
 	})
 }
 
+// TestStepAsksForMoreThanItsJob has the option on a step that inherits the job's mounted image.
+func TestStepAsksForMoreThanItsJob(t *testing.T) {
+	onEachSlurm(t, slurm.Options{Nodes: 2, Set: map[string]string{"origin.plain-http": `["*"]`}}, func(c *cluster) {
+		padding := make([]byte, 32<<20)
+		_, _ = rand.NewChaCha8([32]byte{}).Read(padding)
+		r := failures.NewRegistry(c.t, c.Lab)
+		ref := r.Ref(c.pushWith("whole", []images.Entry{images.File("padding", string(padding))}, "/bin/dash"))
+		c.index("whole")
+		r.SetRate(1 << 20)
+		id, out := c.batch("#SBATCH -N2 --image="+ref, strings.Replace(whichStep, "srun", "srun --image-ready=complete", 1))
+		c.prints(out, "fetching, ")
+		if b, _ := os.ReadFile(out); strings.Contains(string(b), "h1 whole") {
+			c.t.Errorf("a task has started: %s", b)
+		}
+		r.SetRate(0)
+		c.ranIn(id, out, "whole", 2)
+	})
+}
+
 // stepAfterEpilog runs a job's epilogs by hand and then starts a step. Slurm does that only if the job ends at that moment.
 func (c *cluster) stepAfterEpilog() {
 	h, ref := c.Nodes[0], c.shell("ended")

@@ -15,6 +15,7 @@ import (
 	"github.com/muster-hpc/muster/agent/internal/swarm/resolve"
 	"github.com/muster-hpc/muster/agent/internal/swarm/transfer"
 	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/internal/await"
 	"github.com/muster-hpc/muster/internal/panics"
 	"github.com/muster-hpc/muster/peer"
 	"github.com/muster-hpc/muster/ztoc"
@@ -206,6 +207,12 @@ func (s *Set) buildArriving(ctx context.Context, n int, l origin.Descriptor) (*z
 		return s.session.Repair(ctx, n)
 	}
 	return s.x.builder(s.cores(n)).Index(ctx, l, src)
+}
+
+// IsDerived reports whether layer n is known to have no seek points.
+func (s *Set) IsDerived(n int) bool {
+	r := s.used[n]
+	return await.Closed(r.done) && r.err == nil && r.Builder != "" && r.Ref.Digest == ""
 }
 
 // derive waits for a layer without seek points, and meanwhile makes the seekable blob that a mount needs. If that fails,

@@ -120,7 +120,9 @@ func (t *Tracker) Reach(r, want control.Ready) (finished bool) {
 		s.Phase, s.Took, s.Present, t.work = control.PhaseDone, now, s.Total, &work
 		t.waits.downtime = t.RegistryDown.Elapsed()
 		t.busyUntilReady, t.followedUntilReady = t.RegistryBusy.Elapsed(), t.Following.Elapsed()
-		t.peersUntilReady = t.PeerPace.byPeer()
+		if t.peersUntilReady == nil { // programs may read from now on, even if a later step asks for more
+			t.peersUntilReady = t.PeerPace.byPeer()
+		}
 		if s.Ready != control.Complete {
 			s.Present = min(s.Total, t.Cached.Load()+t.Received())
 		}

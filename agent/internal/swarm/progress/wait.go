@@ -20,15 +20,16 @@ const handoverTime = 3 * time.Second
 
 // waitLog records when callers were blocked on the image. Tracker.mu guards it.
 type waitLog struct {
-	spans      []control.Phase // those that have ended
-	open       *openSpan       // nil if nobody is waiting
-	step       string          // of the first caller; a prolog has none
-	handedOver bool            // a caller has come after the first had left
-	prefetched int64
-	released   time.Duration
-	failure    string
-	failedAt   time.Duration
-	downtime   time.Duration // Tracker.RegistryDown when the job last waited
+	spans       []control.Phase // those that have ended
+	open        *openSpan       // nil if nobody is waiting
+	step        string          // of the first caller; a prolog has none
+	handedOver  bool            // a caller has come after the first had left
+	laterHelper time.Duration   // the part of AddLaterWait's spans in which credential helpers ran
+	prefetched  int64
+	released    time.Duration
+	failure     string
+	failedAt    time.Duration
+	downtime    time.Duration // Tracker.RegistryDown when the job last waited
 
 	reads    time.Duration
 	lastRead time.Duration // when reads were last reported
@@ -78,6 +79,25 @@ func (t *Tracker) BeginWait(metric *telemetry.Waiting, step string, waited time.
 		if span.waiters == 0 && w.open == span {
 			t.endSpan()
 		}
+	}
+}
+
+// minLaterWait is more than a step takes to ask for its image.
+const minLaterWait = 100 * time.Millisecond
+
+// AddLaterWait records what a step has waited before it found the image ready, which BeginWait ignores. It must follow that call.
+func (t *Tracker) AddLaterWait(metric *telemetry.Waiting, name string, waited, helper time.Duration) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	w := &t.waits
+	if !w.isBetweenSpans() || w.released > 0 || t.state.Phase != control.PhaseDone {
+		return
+	}
+	waited = min(waited, time.Since(t.Began)-w.spans[len(w.spans)-1].End)
+	if waited >= minLaterWait {
+		w.laterHelper += min(max(helper, 0), waited)
+		t.beginSpan(metric, name, waited)
+		t.endSpan()
 	}
 }
 
@@ -199,7 +219,7 @@ func (t *Tracker) StartWait() (_ *control.StartWait, step string) {
 	w := &control.StartWait{
 		Spans: t.spans(), Released: t.waits.released, Prefetched: t.waits.prefetched,
 		Resolving: t.Resolving.Elapsed(), Fetching: t.busyUntilReady, Failure: t.waits.failure, FailedAt: t.waits.failedAt,
-		Downtime: t.waits.downtime,
+		Downtime: t.waits.downtime, CredentialHelper: t.waits.laterHelper,
 	}
 	if t.state.Phase != control.PhaseDone {
 		w.Fetching, w.Downtime = t.RegistryBusy.Elapsed(), t.RegistryDown.Elapsed()

@@ -62,3 +62,26 @@ func TestProgramsBetweenStepsAreNoWait(t *testing.T) {
 		})
 	}
 }
+
+// The first step waits 1 s for the image. Each later one waits for its credential helper, and then finds the image ready.
+func TestLaterStepsAddTheirOwnWaits(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		p, metric := New("node", func() (time.Duration, int64) { return 0, 0 }, neverPaused), new(telemetry.Waiting)
+		time.AfterFunc(time.Second, func() { p.Reach(control.Mounted, control.Mounted) })
+		for _, helper := range []time.Duration{0, 3 * time.Second, time.Millisecond, 2 * time.Second} {
+			time.Sleep(helper)
+			end := p.BeginWait(metric, "0", helper)
+			p.AddLaterWait(metric, control.PartLaterStep, helper, helper)
+			time.Sleep(time.Minute)
+			end()
+		}
+		var got time.Duration
+		w, _ := p.StartWait()
+		for _, span := range w.Spans {
+			got += span.End - span.Start
+		}
+		if got != 6*time.Second || w.CredentialHelper != 5*time.Second {
+			t.Errorf("%v in helpers, and spans %v", w.CredentialHelper, w.Spans)
+		}
+	})
+}

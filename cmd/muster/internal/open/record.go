@@ -39,10 +39,11 @@ type soloRecord struct {
 	fetching stopwatch.Stopwatch // runs while a request for layer data is in progress
 
 	// The attempts to share the image that have failed, the end of the last one, and its error.
-	attempts   []control.Phase
-	aloneFrom  time.Duration
-	failure    string
-	wasRefused bool // by the agent, whose record then says that the start has failed
+	attempts     []control.Phase
+	aloneFrom    time.Duration
+	failure      string
+	endedAtAgent bool // the start was cancelled while the agent, which has the record, was staging the image
+	wasRefused   bool // by the agent, whose record then says that the start has failed
 }
 
 // record completes the record of a start. A parallel launch gets one only after a fallback, because its swarm has recorded the rest.
@@ -55,7 +56,7 @@ func (p Opener) record(s *soloRecord, l launch.Launch, img *image.Image, direct 
 	case unshared.sentence != "":
 		s.record.State.Fallback, s.record.State.Took = unshared.sentence, time.Since(s.record.Began)
 		s.endStart(control.StartWait{}, "")
-	case err != nil && lacksRecord && !p.StagedOnly:
+	case err != nil && lacksRecord && !p.StagedOnly && !s.endedAtAgent:
 		s.failed(err)
 	case err != nil || !direct:
 	case isSingle || img.Fallback != "" || s.wasRefused:
@@ -242,6 +243,9 @@ func (s *soloRecord) opened(img *image.Image) {
 	if slices.ContainsFunc(img.Layers, func(l image.LayerReport) bool { return l.Mode == image.ModePulled }) {
 		mark("index", r.State.Took) // A layer index was built. Shared downloads use the same name for this phase.
 		w.Unindexed = r.Image
+	}
+	if slices.ContainsFunc(img.Layers, func(l image.LayerReport) bool { return l.Mode == image.ModeDerived && l.Size >= image.WholeBelow }) {
+		w.Unindexed, w.NoSeekPoints = r.Image, true
 	}
 	if img.Fetched().OriginBytes > 0 {
 		mark(control.PointIndexed, r.State.Took)

@@ -153,6 +153,9 @@ func (s *start) open(ctx context.Context) (img *image.Image, leave func(), err e
 		began := time.Now()
 		img, leave, err = s.fromAgent(ctx, way)
 		s.agent, s.agentErr, s.agentWait = false, err, time.Since(began)
+		if s.solo != nil && ctx.Err() != nil {
+			s.solo.endedAtAgent = true
+		}
 		// The nodes with a working agent have not waited for a later start.
 		s.parallel = way == agentWithStep && !s.isOtherFile(err)
 	default:

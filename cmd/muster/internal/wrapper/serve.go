@@ -207,7 +207,7 @@ func (s *server) shareDownload(ctx context.Context, notes io.Writer) {
 	r, err := s.Source.Entry.Record()
 	if err == nil && s.export.contended && !s.opener.IsInApptainersCache(r.Image) {
 		s.export.follower = newFollower(s.Source.Entry.Cache, r.Image.Size(), len(s.launch.Nodes), func() {
-			s.tellLate("tasks download parts of " + s.Source.URI + " again, because they need them before its first download " +
+			s.tellLate("tasks may download parts of " + s.Source.URI + " again, because they need them before its first download " +
 				"has got there; pull it before you submit the job")
 		})
 		s.opener.Follower = s.export.follower

@@ -40,6 +40,8 @@ type Record struct {
 	Nodes    string `json:"nodes,omitempty"`    // of the step that has created a named container, as a host list
 	Fallback string `json:"fallback,omitempty"` // see jobhooks.Outcome
 	Offline  bool   `json:"offline,omitempty"`  // the registry has not confirmed the image's version
+	// Ready is the readiness that the job has asked for. Earlier releases did not record it.
+	Ready control.Ready `json:"ready,omitempty"`
 	// Pending is the readiness that the job has asked for, if the mounted image had not reached it when the prolog ended.
 	Pending      control.Ready `json:"pending,omitempty"`
 	PendingSince time.Time     `json:"pendingSince,omitzero"` // when the prolog stopped waiting

@@ -68,6 +68,7 @@ func (r *Hooks) mountFor(ctx context.Context, p prolog) (v jobhooks.Verdict, o j
 		message = jobhooks.Message(j, o)
 	}
 	record.Rootfs, record.Code, record.Offline, record.Fallback = o.Mount, o.Code, o.Offline, o.Fallback
+	record.Ready = j.Ready
 	if o.Late && o.Mount != "" && j.Ready != o.Ready {
 		record.Pending, record.PendingSince = j.Ready, time.Now()
 	}

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"hash/fnv"
 	"io"
+	"slices"
 	"strings"
 	"time"
 
@@ -136,7 +137,7 @@ func (r *Hooks) mountedImage(ctx context.Context, s *step, image string) (string
 	if err != nil {
 		return "", fmt.Errorf("image %s: reading the prolog's record: %w", image, err)
 	}
-	j := s.Job
+	j, began := s.Job, time.Now()
 	j.Image = image
 	// A Flux instance without an image may run any number of images in turn, so each of its jobs releases the image that it used.
 	releasesImage := s.Scheduler == "flux" && s.Number != "" && record.Image == "" && s.Options.Name == "" &&
@@ -165,11 +166,15 @@ func (r *Hooks) mountedImage(ctx context.Context, s *step, image string) (string
 	if tree == "" {
 		// Set s.listed before staging, so that the image is released even if staging fails.
 		s.listed = s.listed || releasesImage
-		s.waitingSince = record.WaitingSince(time.Now().Add(-r.Age()))
+		s.waitingSince = cmp.Or(record.WaitingSince(time.Now().Add(-r.Age())), began)
 		if tree, err = r.stageJobsVersion(ctx, s, j); err != nil {
 			return "", err
 		}
 		s.listed = s.listed || j.Revision == s.listingRevision() // an agent without directories would release the whole job
+	} else if record.Ready != "" && isHigher(j.Ready, record.Ready) { // the step's own option
+		if err := r.awaitReadiness(ctx, s, j, began); err != nil {
+			return "", err
+		}
 	} else if record.Pending != "" {
 		j.Ready = record.Pending
 		if err := r.awaitReadiness(ctx, s, j, record.PendingSince); err != nil {
@@ -180,6 +185,11 @@ func (r *Hooks) mountedImage(ctx context.Context, s *step, image string) (string
 		return "", fmt.Errorf("image %s: %w", image, err)
 	}
 	return tree, nil
+}
+
+func isHigher(a, b control.Ready) bool {
+	levels := []control.Ready{control.Mounted, control.Warm, control.Complete}
+	return slices.Index(levels, a) > slices.Index(levels, b)
 }
 
 // awaitReadiness continues the prolog's wait for an image that is already mounted. It fails only if the step is cancelled.

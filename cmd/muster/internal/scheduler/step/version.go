@@ -2,13 +2,16 @@ package step
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"os"
 	"path/filepath"
 
+	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/cmd/muster/internal/scheduler/job"
+	"github.com/muster-hpc/muster/internal/await"
 	"github.com/muster-hpc/muster/jobhooks"
 	"github.com/muster-hpc/muster/ztoc"
 )
@@ -28,6 +31,9 @@ func (r *Hooks) stageJobsVersion(ctx context.Context, s *step, j jobhooks.Job) (
 	dir := job.ContainersDir(r.Call, s.Job)
 	link := filepath.Join(dir, "@version-"+store.Key(ref.String()))
 	recorded, _ := os.Readlink(link) // the first step finds none
+	if recorded != "" {
+		r.awaitAgent(ctx, s)
+	}
 	if recorded != "" && job.OwnedDir(dir, s.UID) && !r.isOnAllNodes(ctx, s, ref) {
 		j.Image = ref.WithDigest(ztoc.Digest(recorded)).String()
 		return r.stageAsUser(ctx, s, j)
@@ -57,4 +63,17 @@ func (r *Hooks) stageJobsVersion(ctx context.Context, s *step, j jobhooks.Job) (
 		return "", fmt.Errorf("image %s: the tag has moved since an earlier step; name the image by its digest", j.Image)
 	}
 	return tree, nil
+}
+
+// awaitAgent waits for an agent that is restarting or stalled. Its silence would look as if the image had given way.
+func (r *Hooks) awaitAgent(ctx context.Context, s *step) {
+	ctx, cancel := context.WithTimeout(ctx, job.AgentRestartTimeout)
+	defer cancel()
+	for {
+		_, err := r.Client.Status(ctx, control.StatusRequest{Job: s.Stage()})
+		if !errors.Is(err, control.ErrNoAgent) || ctx.Err() != nil {
+			return
+		}
+		_ = await.Sleep(ctx, job.AgentRestartTimeout/20) // the next request notices the timeout
+	}
 }
