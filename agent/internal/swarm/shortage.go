@@ -94,7 +94,7 @@ func (sw *Swarm) spaceUsers(except *Job) []string {
 	return parts
 }
 
-// crowdingFiles returns the size of the files outside a store and users' caches, if they take half of a disk that is short. Otherwise
+// crowdingFiles returns the size of the files outside a store and users' caches, if they take a quarter of a disk that is half full. Otherwise
 // it is 0.
 func crowdingFiles(st *store.Store, caches []userCache) (bytes int64) {
 	var disk unix.Statfs_t
@@ -106,7 +106,7 @@ func crowdingFiles(st *store.Store, caches []userCache) (bytes int64) {
 	for _, c := range caches {
 		bytes -= c.size
 	}
-	if size := used + free; free >= size/4 || bytes <= size/2 {
+	if size := used + free; free >= size/2 || bytes <= size/4 {
 		return 0
 	}
 	return bytes

@@ -15,10 +15,15 @@ import (
 // rescanAfter is a little less than the interval of the periodic announcement, which therefore is the one that reads the whole cache.
 const rescanAfter = policy.HolderTTL/3 - time.Second
 
+// idleRescanAfter replaces rescanAfter while the cache's size stays the same.
+const idleRescanAfter = time.Hour
+
 // announced is what Keys has found in the cache. Between two scans, only the blobs that the agent has had open are examined again.
 type announced struct {
 	mu      sync.Mutex
 	scanned time.Time
+	size    int64                         // of the cache, at that time
+	checked time.Time                     // when a scan was last considered
 	images  map[string][]ztoc.Digest      // directory keys by image record
 	layers  map[ztoc.BlobRef]*cachedLayer // nil for a layer that is to be examined
 	public  map[ztoc.BlobRef]bool         // by the blob of a resolved image
@@ -69,14 +74,12 @@ func (c *Catalog) Keys(running []ztoc.BlobRef) (keys []ztoc.Digest) {
 
 // update forgets what may have changed, and reads the records that may be new.
 func (a *announced) update(st *store.Store, used []ztoc.BlobRef) {
-	if time.Since(a.scanned) >= rescanAfter {
-		a.scanned, a.images = time.Now(), map[string][]ztoc.Digest{}
-		a.layers, a.public = map[ztoc.BlobRef]*cachedLayer{}, map[ztoc.BlobRef]bool{}
-		records, _ := st.Images()
-		for _, img := range records {
-			a.addImage(img)
+	if time.Since(a.checked) >= rescanAfter {
+		a.checked, a.public = time.Now(), map[ztoc.BlobRef]bool{}
+		if size := st.Used(); size != a.size || time.Since(a.scanned) >= idleRescanAfter {
+			a.rescan(st, size)
+			return
 		}
-		return
 	}
 	seen := map[ztoc.BlobRef]bool{}
 	for _, ref := range used {
@@ -94,6 +97,15 @@ func (a *announced) update(st *store.Store, used []ztoc.BlobRef) {
 			}
 			break
 		}
+	}
+}
+
+func (a *announced) rescan(st *store.Store, size int64) {
+	a.scanned, a.size = time.Now(), size
+	a.images, a.layers = map[string][]ztoc.Digest{}, map[ztoc.BlobRef]*cachedLayer{}
+	records, _ := st.Images()
+	for _, img := range records {
+		a.addImage(img)
 	}
 }
 

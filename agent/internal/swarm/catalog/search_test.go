@@ -158,3 +158,20 @@ func TestLaterResolverReadsAnEarlierOnesDownload(t *testing.T) {
 		t.Errorf("with them: %d bytes", len(got))
 	}
 }
+
+func TestOnlyAChangedCacheIsScannedAgain(t *testing.T) {
+	w := newWorld(t)
+	c := w.catalogs[0]
+	c.Keys(nil)
+	for _, isChanged := range []bool{false, true} {
+		if isChanged { // as by a command of root's
+			nodetest.Check(t, c.Cache.Store.PutBytes(store.KindProfile, store.Key("other"), make([]byte, 1<<16)))
+		}
+		before := c.announced.scanned
+		c.announced.checked = before.Add(-rescanAfter)
+		c.Keys(nil)
+		if wasScanned := c.announced.scanned != before; wasScanned != isChanged {
+			t.Errorf("changed: %v, scanned: %v", isChanged, wasScanned)
+		}
+	}
+}
