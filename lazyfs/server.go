@@ -134,8 +134,8 @@ type Config struct {
 	// Counter receives slow and failed reads; nil: none.
 	Counter ReadCounter
 	// OnReadWait, if not nil, receives the time that programs have waited for non-local data since the previous call. Overlapping
-	// waits count once. It is called after each second of waiting and when Serve ends. All calls come from one goroutine and do not
-	// delay reads.
+	// waits count once. It is called after each second of waiting, when the waiting pauses, and when Serve ends. All calls come from
+	// one goroutine and do not delay reads.
 	OnReadWait func(added time.Duration)
 	// AlwaysXattrs answers getxattr with ENODATA even if the image has no extended attributes. By default such an image
 	// answers ENOTSUP, which saves a request per lookup but makes containerd's diff fail.

@@ -19,7 +19,7 @@ const (
 
 // A Delay is a phase that made a whole start slow.
 type Delay struct {
-	Phase   string  `json:"phase"`   // start, requeue, request, rendezvous, retry, resolve, index, checks, mount, download, pull, other task, later step, pod or read
+	Phase   string  `json:"phase"`   // start, requeue, request, rendezvous, retry, resolve, index, checks, mount, download, pull, other task, later step (on some nodes), pod or read
 	Seconds float64 `json:"seconds"` // duration on the node that waited longest
 	Cause   string  `json:"cause"`
 	Remedy  string  `json:"remedy"`
@@ -204,19 +204,17 @@ func (e explainer) causeOf(phase string, seconds float64) Delay {
 	if needsData && retried.phases[phaseRetry]-e.longest.phases[phaseRetry] >= enough*seconds {
 		e.longest, phase = retried, phaseRetry
 	}
-	isLater := phase == control.PartLaterStep || phase == control.PartSubsetStep
-	needsCredentials := isLater || phase == phaseRequest || phase == phaseResolve
+	needsCredentials := phase == phaseRequest || phase == phaseResolve
 	if needsCredentials && e.most(func(v *visit) float64 { return measured(v.Record).CredentialHelper.Seconds() }) >= enough*seconds {
-		d := Delay{Kind: causeHelper, Cause: "your credential helper was slow", Remedy: "have it cache its token, or store the credentials in your auth file"}
-		if isLater {
-			d.Cause += " in later steps"
-		}
-		return d
+		return slowHelper("")
 	}
 	switch phase {
 	case phaseRequest:
 		return e.unexplained("before the agent of node %s got the request")
 	case control.PartLaterStep, control.PartSubsetStep:
+		if measured(e.longest.Record).LaterHelper.Seconds() >= enough*e.longest.laterSteps() {
+			return slowHelper(" in later steps")
+		}
 		return e.unexplained("before the agent of node %s got the requests of later steps")
 	case control.PartRendezvous:
 		return e.rendezvous(seconds)
@@ -238,6 +236,10 @@ func (e explainer) causeOf(phase string, seconds float64) Delay {
 		return e.downloading(seconds)
 	}
 	return e.unexplained("before a container started on node %s")
+}
+
+func slowHelper(when string) Delay {
+	return Delay{Kind: causeHelper, Cause: "your credential helper was slow" + when, Remedy: "have it cache its token, or store the credentials in your auth file"}
 }
 
 // absentNodes is part of the HostState.Fallback of a start that only some of a step's nodes have shared.

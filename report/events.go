@@ -42,7 +42,7 @@ func Events(r *Report, s Site) (events []costmodel.Event) {
 			continue
 		}
 		fresh := max(0, r.Size-h.Bytes.Store-h.Prefetched)
-		share, concurrent := h.StartWait+h.ReadWait-h.Overlap, 0
+		share, concurrent := h.StartWait-h.laterSteps+h.ReadWait-h.Overlap, 0
 		if h.Overlap > share/10 {
 			share = max(share, 0.001) // an event needs a duration
 			concurrent = 1 + max(1, int(math.Round(h.Overlap/share)))

@@ -135,6 +135,7 @@ type Host struct {
 	Prefetched int64 `json:"prefetched,omitempty"`
 
 	rendezvous float64 // the part of Took in which the host waited for the others to ask for the image
+	laterSteps float64 // the part of StartWait after the image was ready
 }
 
 // A Prolog is when a host's prolog, as far as it is muster's, began and ended, after the first host's start: the first ones began before that.
@@ -197,7 +198,7 @@ func (r *Report) add(v *visit, e *Earlier) {
 		Ready: c.State.Ready, Mount: c.State.Mount,
 		Phases: map[string]float64{}, Bytes: Sources{c.State.Bytes, c.State.Sent}, Late: c.State.Late, Work: c.Work, Bound: c.Bound.Seconds(), Earlier: e,
 		ReadWait: v.reads(), StartWait: length(v.own), Idle: v.cost.forPeer, Overlap: v.overlap(), Prefetched: measured(c).Prefetched,
-		rendezvous: v.phases[control.PartRendezvous],
+		rendezvous: v.phases[control.PartRendezvous], laterSteps: v.laterSteps(),
 	}
 	for _, name := range Phases {
 		if t, ok := c.State.At(points[name]); ok {

@@ -43,6 +43,7 @@ type visit struct {
 
 	asked      bool  // false if only the scheduler or a peer has requested the image
 	start, end int64 // of the first and the last wait
+	readyAt    int64 // like end, without the waits of later steps
 	released   int64
 	own        []span             // sorted and disjoint
 	unshared   []span             // the part of own for which the run's other nodes did not wait
@@ -59,11 +60,12 @@ type visit struct {
 
 func newVisit(c control.Record) *visit {
 	began := instant(c.Began)
-	v := &visit{Record: c, start: began, end: began, released: math.MaxInt64, phases: map[string]float64{}}
+	v := &visit{Record: c, start: began, end: began, readyAt: began, released: math.MaxInt64, phases: map[string]float64{}}
 	waits := Waits(c)
 	slices.SortStableFunc(waits, func(a, b control.Phase) int { return cmp.Compare(a.Start, b.Start) })
 	if len(waits) > 0 {
 		v.asked, v.start, v.end = true, began+int64(waits[0].Start), began+int64(waits[0].Start)
+		v.readyAt = v.end
 	}
 	for _, w := range waits {
 		v.addWait(w.Name, span{Start: began + int64(w.Start), End: began + int64(w.End)})
@@ -98,7 +100,7 @@ func (v *visit) takeShare() {
 
 // overlaps reports whether two visits were waiting at about the same time.
 func (v *visit) overlaps(other *visit) bool {
-	return v.start < other.end+int64(other.Waits.Reads) && other.start < v.end+int64(v.Waits.Reads)
+	return v.start < other.readyAt+int64(other.Waits.Reads) && other.start < v.readyAt+int64(v.Waits.Reads)
 }
 
 // addWait adds the part of s that follows the visit's earlier waits.
@@ -107,8 +109,12 @@ func (v *visit) addWait(phase string, s span) {
 	if s.End > s.Start {
 		v.phases[phase] += length([]span{s})
 		v.own, v.end = interval.Union(append(v.own, s)), s.End
-		if phase == control.PartSubsetStep {
+		switch phase {
+		case control.PartSubsetStep:
 			v.unshared = interval.Union(append(v.unshared, s))
+		case control.PartLaterStep:
+		default:
+			v.readyAt = s.End
 		}
 	}
 }

@@ -112,7 +112,7 @@ func chargeIdleNodes(runs [][]*visit) {
 	starting := map[allocation]map[string][]span{} // by job, without a node, and then by node
 	jobOf := func(v *visit) allocation { return allocation{job: v.Job, uid: v.UID} }
 	for _, run := range runs {
-		allReady := slices.MaxFunc(run, func(a, b *visit) int { return cmp.Compare(a.end, b.end) }).end
+		allReady := slices.MaxFunc(run, func(a, b *visit) int { return cmp.Compare(a.readyAt, b.readyAt) }).readyAt
 		for _, v := range run {
 			job, node := jobOf(v), v.State.Host
 			if starting[job] == nil {

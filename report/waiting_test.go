@@ -225,13 +225,14 @@ func TestLaterStepsCount(t *testing.T) {
 			c.Began, c.StartWait = stage.Began, &control.StartWait{Spans: []control.Phase{{End: second}}}
 		}
 		w := hosts[0].Records[0].StartWait
-		w.Spans, w.CredentialHelper = append(w.Spans, control.Phase{Name: name, Start: 60 * second, End: 66 * second}), 6*second
+		w.Spans, w.LaterHelper = append(w.Spans, control.Phase{Name: name, Start: 60 * second, End: 66 * second}), 6*second
 		r, err := report.Of(stage, hosts, 0)
 		if err != nil {
 			t.Fatal(err)
 		}
 		near(t, name, r.Waiting, want)
 		near(t, "makespan", r.Makespan, 1)
+		near(t, "pull_s", report.Events(r, report.Site{})[0].Pull, 1)
 		if len(r.Delays) != 1 || !strings.Contains(r.Delays[0].Cause, "helper was slow in later steps") {
 			t.Errorf("%s: %+v", name, r.Delays)
 		}

@@ -28,8 +28,9 @@ type StartWait struct {
 	FailedAt time.Duration `json:"failedAt,omitempty"`
 	// Downtime is how long requests for data were failing, until the job last waited.
 	Downtime time.Duration `json:"downtime,omitempty"`
-	// CredentialHelper is as in StageRequest, for all steps together.
+	// CredentialHelper is as in StageRequest. LaterHelper is the same for the spans of later steps.
 	CredentialHelper time.Duration `json:"credentialHelper,omitempty"`
+	LaterHelper      time.Duration `json:"laterHelper,omitempty"`
 }
 
 // A WaitShare is a stage's part of the time that its node has lost. Stages that wait at once, of any job, divide that time equally.

@@ -22,11 +22,12 @@ type Job struct {
 	Session  *transfer.Session // set under Swarm.mu, before the job has a Plan
 	Consumer Consumer
 
-	swarm    *Swarm
-	clock    history.Clock  // the clock reading at the start of the job
-	restored bool           // the job was restored after a restart, and its history record is already written
-	earlier  control.Record // the history record of a restored job
-	accepted bool           // see Checkpoint.Accepted
+	swarm        *Swarm
+	clock        history.Clock  // the clock reading at the start of the job
+	restored     bool           // the job was restored after a restart, and its history record is already written
+	earlier      control.Record // the history record of a restored job
+	unsavedReads atomic.Int64   // nanoseconds of read waits since ReadWait last saved the record
+	accepted     bool           // see Checkpoint.Accepted
 
 	startedBy string   // the peer that started the job; cleared when a local user requests the job; guarded by Swarm.mu
 	askers    []string // peers that may still need the job; see watchOwners; guarded by Swarm.mu
@@ -130,7 +131,11 @@ func (j *Job) isReady() bool { return j.Progress.Done() || j.awaitsOwner.Load() 
 
 // retriesDownload reports whether a failed download is tried again instead of failing the job: the user already has the
 // image, or the job's own nodes decide how long to wait.
-func (j *Job) retriesDownload() bool { return j.traits().Delegated || j.isReady() }
+func (j *Job) retriesDownload() bool {
+	// A later step may wait for more of an image from which the job's tasks are already running.
+	runsTasks := j.Progress.WasReady() && j.inUse() && j.swarm.Tasks.busy()
+	return j.traits().Delegated || j.isReady() || runsTasks
+}
 
 // Until waits for a state.
 func (j *Job) Until(ctx context.Context, is func(control.HostState) bool) (control.HostState, error) {

@@ -16,8 +16,10 @@ func (sw *Swarm) ReadWait(c control.Caller, q control.ReadWaitRequest) error {
 		if q.Mounting > 0 {
 			j.AddMountWait(q.Mounting)
 		}
-		// Do not save the record for a wait of less than a second. The record is saved at the end of the job anyway.
-		if added >= time.Second && j.Progress.Done() {
+		// Save the record only after each second of waiting. It is saved at the end of the job anyway.
+		unsaved := time.Duration(j.unsavedReads.Add(int64(added)))
+		if unsaved >= time.Second && j.Progress.Done() {
+			j.unsavedReads.Store(0)
 			j.saveHistory()
 		}
 		return nil

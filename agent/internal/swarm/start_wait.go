@@ -48,8 +48,7 @@ func (j *Job) addWaits(r *control.Record) {
 		w.Spans, w.Resolving = append([]control.Phase{lookup}, w.Spans...), w.Resolving-lookup.Start
 	}
 	s, q := &r.State, j.Request()
-	r.StartWait.IdleNodes = q.IdleNodes
-	r.StartWait.CredentialHelper += q.CredentialHelper
+	r.StartWait.IdleNodes, r.StartWait.CredentialHelper = q.IdleNodes, q.CredentialHelper
 	if w := r.StartWait; q.ForCopy && s.Phase != control.PhaseFailed {
 		w.Fetching = j.Progress.RegistryBusy.Elapsed()
 		for i, span := range w.Spans {

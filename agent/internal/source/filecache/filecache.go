@@ -32,7 +32,7 @@ type Cache struct {
 	Store *store.Store
 	// Private says that layers come from their files alone, and never from other nodes.
 	Private bool
-	// OnReread, if not nil, is called by Names if much of an only layer is cached, but must be read again because its attributes differ.
+	// OnReread, if not nil, is called by Names if an image of one layer is cached, but must be read again because its attributes differ.
 	OnReread func()
 }
 

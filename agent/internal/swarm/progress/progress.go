@@ -176,6 +176,13 @@ func (t *Tracker) Done() bool {
 	return t.state.Done()
 }
 
+// WasReady reports whether the operation has been done once, even if a later request wants a higher readiness.
+func (t *Tracker) WasReady() bool {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return t.peersUntilReady != nil
+}
+
 // Waits returns the time spent waiting for reads and for the registry since the job became ready. A node whose programs have not
 // waited has the figures of its download too, with which reports compare those of other nodes.
 func (t *Tracker) Waits() control.Waits {

@@ -21,6 +21,7 @@ const handoverTime = 3 * time.Second
 // waitLog records when callers were blocked on the image. Tracker.mu guards it.
 type waitLog struct {
 	spans       []control.Phase // those that have ended
+	lastEnd     time.Duration   // of the last of them, which may have been merged with earlier ones
 	open        *openSpan       // nil if nobody is waiting
 	step        string          // of the first caller; a prolog has none
 	handedOver  bool            // a caller has come after the first had left
@@ -93,7 +94,7 @@ func (t *Tracker) AddLaterWait(metric *telemetry.Waiting, name string, waited, h
 	if !w.isBetweenSpans() || w.released > 0 || t.state.Phase != control.PhaseDone {
 		return
 	}
-	waited = min(waited, time.Since(t.Began)-w.spans[len(w.spans)-1].End)
+	waited = min(waited, time.Since(t.Began)-w.lastEnd)
 	if waited >= minLaterWait {
 		w.laterHelper += min(max(helper, 0), waited)
 		t.beginSpan(metric, name, waited)
@@ -108,7 +109,7 @@ func (t *Tracker) missedWait() time.Duration {
 	if !followsProlog || w.released > 0 {
 		return 0
 	}
-	left, now := w.spans[len(w.spans)-1].End, time.Since(t.Began)
+	left, now := w.lastEnd, time.Since(t.Began)
 	switch {
 	case now-left > handoverTime || t.state.Phase == control.PhaseFailed:
 		return 0
@@ -184,8 +185,8 @@ func (t *Tracker) Release() {
 
 func (t *Tracker) beginSpan(metric *telemetry.Waiting, name string, ago time.Duration) {
 	start := time.Since(t.Began) - min(ago, MaxWaited)
-	if n := len(t.waits.spans); n > 0 {
-		start = max(start, t.waits.spans[n-1].End)
+	if len(t.waits.spans) > 0 {
+		start = max(start, t.waits.lastEnd)
 	}
 	t.waits.open = &openSpan{name: name, start: start, metric: metric}
 	metric.Begin(&t.waits.startAccount, t.Began.Add(start))
@@ -194,6 +195,7 @@ func (t *Tracker) beginSpan(metric *telemetry.Waiting, name string, ago time.Dur
 func (t *Tracker) endSpan() {
 	if w := &t.waits; w.open != nil {
 		w.spans = t.spans()
+		w.lastEnd = time.Since(t.Began)
 		w.open.metric.End(&w.startAccount)
 		w.open = nil
 	}
@@ -219,7 +221,7 @@ func (t *Tracker) StartWait() (_ *control.StartWait, step string) {
 	w := &control.StartWait{
 		Spans: t.spans(), Released: t.waits.released, Prefetched: t.waits.prefetched,
 		Resolving: t.Resolving.Elapsed(), Fetching: t.busyUntilReady, Failure: t.waits.failure, FailedAt: t.waits.failedAt,
-		Downtime: t.waits.downtime, CredentialHelper: t.waits.laterHelper,
+		Downtime: t.waits.downtime, LaterHelper: t.waits.laterHelper,
 	}
 	if t.state.Phase != control.PhaseDone {
 		w.Fetching, w.Downtime = t.RegistryBusy.Elapsed(), t.RegistryDown.Elapsed()

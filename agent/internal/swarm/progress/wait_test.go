@@ -80,8 +80,8 @@ func TestLaterStepsAddTheirOwnWaits(t *testing.T) {
 		for _, span := range w.Spans {
 			got += span.End - span.Start
 		}
-		if got != 6*time.Second || w.CredentialHelper != 5*time.Second {
-			t.Errorf("%v in helpers, and spans %v", w.CredentialHelper, w.Spans)
+		if got != 6*time.Second || w.LaterHelper != 5*time.Second {
+			t.Errorf("%v in helpers, and spans %v", w.LaterHelper, w.Spans)
 		}
 	})
 }

@@ -43,7 +43,7 @@ type soloRecord struct {
 	aloneFrom    time.Duration
 	failure      string
 	endedAtAgent bool // the start was cancelled while the agent, which has the record, was staging the image
-	wasRefused   bool // by the agent, whose record then says that the start has failed
+	wasRefused   bool // by the agent or the other tasks, whose record then says that the start has failed
 }
 
 // record completes the record of a start. A parallel launch gets one only after a fallback, because its swarm has recorded the rest.
@@ -186,8 +186,7 @@ func (s *soloRecord) sharingFailed(err error) {
 	if !errors.Is(err, jobswarm.ErrNoPeers) {
 		attempt.Name, s.failure = control.PartRetry, err.Error()
 	}
-	_, isAnswer := errors.AsType[*control.Error](err)
-	if isAnswer && !errors.Is(err, control.ErrNoAgent) {
+	if answer, ok := errors.AsType[*control.Error](err); ok && answer.Code != control.CodeNoAgent {
 		s.wasRefused = true
 	}
 	s.attempts, s.aloneFrom = append(s.attempts, attempt), attempt.End

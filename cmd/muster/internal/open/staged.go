@@ -153,9 +153,6 @@ func (s *start) open(ctx context.Context) (img *image.Image, leave func(), err e
 		began := time.Now()
 		img, leave, err = s.fromAgent(ctx, way)
 		s.agent, s.agentErr, s.agentWait = false, err, time.Since(began)
-		if s.solo != nil && ctx.Err() != nil {
-			s.solo.endedAtAgent = true
-		}
 		// The nodes with a working agent have not waited for a later start.
 		s.parallel = way == agentWithStep && !s.isOtherFile(err)
 	default:
@@ -212,7 +209,12 @@ func (s *start) fromAgent(ctx context.Context, way route) (*image.Image, func(),
 	}
 	q.OwnCopy, q.OwnCopyIsShared = s.ownCopy(), s.nodesReadOneCache()
 	q.LastUsed, q.LastUsedSince = s.lastUsed()
-	return s.lease(ctx, q, o)
+	wasCancelled := ctx.Err() != nil
+	img, leave, err := s.lease(ctx, q, o)
+	if s.solo != nil {
+		s.solo.endedAtAgent = !wasCancelled && ctx.Err() != nil
+	}
+	return img, leave, err
 }
 
 // nodesReadOneCache reports whether the nodes of a job or an array would each read the user's copy from a shared file system.

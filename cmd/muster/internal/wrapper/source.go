@@ -8,8 +8,8 @@ import (
 	"fmt"
 	"os"
 	"runtime"
-	"strconv"
 	"slices"
+	"strconv"
 	"strings"
 	"time"
 

@@ -95,7 +95,7 @@ func (g group) repeatedDownloads() (sentences string) {
 			taken, size = taken+r.Bytes.Origin, max(size, r.Size)
 		}
 		if size > 0 && taken-size >= minExtra && float64(taken) >= noticeable*float64(size) {
-			sentences += fmt.Sprintf(" Together they took %.1f copies of %s from its source; to avoid that, stage or pull it before the job.",
+			sentences += fmt.Sprintf(" Together they read %.1f copies of %s from its source; to avoid that, stage it before the job.",
 				float64(taken)/float64(size), same[0].Image)
 		}
 	}

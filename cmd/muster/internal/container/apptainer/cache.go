@@ -74,7 +74,8 @@ func (s Site) configDir() string {
 	if s.Singularity {
 		name = ".singularity"
 	}
-	if who, err := user.Current(); err == nil && (s.Singularity || home == "") {
+	ignoresVariable := s.Singularity || home == ""
+	if who, err := user.Current(); err == nil && ignoresVariable {
 		home = who.HomeDir
 	}
 	if home == "" {

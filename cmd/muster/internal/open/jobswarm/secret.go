@@ -20,7 +20,8 @@ const secretSize = 32
 // home directory.
 func Secret() ([]byte, error) {
 	dir, err := os.UserConfigDir()
-	if home := account.Home(); err != nil && home != "" && os.Getenv("XDG_CONFIG_HOME") == "" {
+	home := account.Home()
+	if err != nil && home != "" && os.Getenv("XDG_CONFIG_HOME") == "" {
 		dir, err = filepath.Join(home, ".config"), nil
 	}
 	if err != nil {

@@ -194,7 +194,7 @@ func isHigher(a, b control.Ready) bool {
 
 // awaitReadiness continues the prolog's wait for an image that is already mounted. It fails only if the step is cancelled.
 //
-// A job's steps share three quarters of the patience, which leaves each the rest for its mounts. Later steps only check.
+// It ends three quarters of the patience after since, which leaves a step the rest for its mounts. After that, it only checks.
 func (r *Hooks) awaitReadiness(ctx context.Context, s *step, j jobhooks.Job, since time.Time) error {
 	patience := r.patience(j)
 	limit := max(patience*3/4-time.Since(since), min(job.TasksTimeout, patience/4))

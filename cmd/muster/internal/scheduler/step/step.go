@@ -43,7 +43,7 @@ type step struct {
 	over         bool   // the agent has refused an image because the job has ended
 	rootRevision string // under which the container's image is staged
 
-	waitingSince time.Time // for the image that is staged next, if its wait began in the prolog
+	waitingSince time.Time // for the image that is staged next; that may be since the prolog
 
 	record jobRecord
 }

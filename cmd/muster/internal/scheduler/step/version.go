@@ -34,7 +34,8 @@ func (r *Hooks) stageJobsVersion(ctx context.Context, s *step, j jobhooks.Job) (
 	if recorded != "" {
 		r.awaitAgent(ctx, s)
 	}
-	if recorded != "" && job.OwnedDir(dir, s.UID) && !r.isOnAllNodes(ctx, s, ref) {
+	resolvesAgain := func() bool { return j.Revision != "" || !r.isOnAllNodes(ctx, s, ref) }
+	if recorded != "" && job.OwnedDir(dir, s.UID) && resolvesAgain() {
 		j.Image = ref.WithDigest(ztoc.Digest(recorded)).String()
 		return r.stageAsUser(ctx, s, j)
 	}
@@ -65,7 +66,7 @@ func (r *Hooks) stageJobsVersion(ctx context.Context, s *step, j jobhooks.Job) (
 	return tree, nil
 }
 
-// awaitAgent waits for an agent that is restarting or stalled. Its silence would look as if the image had given way.
+// awaitAgent waits for an agent that is restarting or stalled. Its silence would look as if the image had been evicted.
 func (r *Hooks) awaitAgent(ctx context.Context, s *step) {
 	ctx, cancel := context.WithTimeout(ctx, job.AgentRestartTimeout)
 	defer cancel()
