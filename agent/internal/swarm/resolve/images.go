@@ -18,10 +18,26 @@ import (
 	"github.com/muster-hpc/muster/agent/internal/memo"
 	"github.com/muster-hpc/muster/agent/internal/swarm/catalog"
 	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/ztoc"
 )
 
 const unindexedTTL = time.Minute // an index may be pushed at any time
+
+// A missingIndex records when the registry was found to have no index for a layer.
+type missingIndex struct {
+	since time.Time
+	layer ztoc.Digest
+}
+
+// savesLookup is false once the layer has been evicted, because a new index would save its download.
+func (m missingIndex) savesLookup(st *store.Store) bool {
+	if time.Since(m.since) >= unindexedTTL {
+		return false
+	}
+	_, isCached := st.Find(m.layer)
+	return isCached
+}
 
 // maxFailures is how many failed requests count as an outage for a caller that has its own copy.
 const maxFailures = 3
@@ -43,8 +59,8 @@ func (r *Resolver) DecodeImage(b []byte, q Request, p *Plan) (img origin.Image, 
 	image.Keep(r.Image.Store, img, q.Platform)
 	r.Catalog.Add(img, q.Platform, p.Spec.Blobs[0].BlobRef)
 	// Only a lookup renews an entry. Otherwise a series of jobs would never find an index that has been pushed meanwhile.
-	if p.LargestUnindexed() >= 0 && !r.unindexed.Has(pinned(img)) {
-		r.unindexed.Put(pinned(img), time.Now(), memo.Forever)
+	if n := p.LargestUnindexed(); n >= 0 && !r.unindexed.Has(pinned(img)) {
+		r.unindexed.Put(pinned(img), missingIndex{time.Now(), p.Spec.Blobs[n].Digest}, memo.Forever)
 	}
 	return img, nil
 }
@@ -194,10 +210,10 @@ func (r *Resolver) resolveServed(ctx context.Context, repo origin.Repository, pl
 
 func (c *cachingRepository) Referrers(ctx context.Context, subject ztoc.Digest, kind string) (origin.Referrers, error) {
 	name := c.Reference().WithDigest(subject).String()
-	if since, _ := c.r.unindexed.Get(name); !c.request.Lazy && time.Since(since) < unindexedTTL {
+	if known, _ := c.r.unindexed.Get(name); !c.request.Lazy && known.savesLookup(c.r.Image.Store) {
 		return origin.Referrers{Reason: "none was found in a recent lookup"}, nil
 	}
-	c.r.unindexed.Put(name, time.Time{}, 0)
+	c.r.unindexed.Put(name, missingIndex{}, 0)
 	return c.Repository.Referrers(ctx, subject, kind)
 }
 

@@ -58,7 +58,7 @@ type Resolver struct {
 	unreachable memo.Map[string, bool] // by registry
 	arrays      memo.Flight[arrayRequest, string]
 	indexing    memo.Flight[ztoc.BlobRef, error] // see indexCached
-	unindexed   memo.Map[string, time.Time]      // by name@digest: when the registry was found to have no index attached
+	unindexed   memo.Map[string, missingIndex]   // by name@digest
 	outcomes    memo.Map[string, *outcome]       // by Request.Delegation
 }
 

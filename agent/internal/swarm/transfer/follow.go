@@ -87,7 +87,8 @@ func (f *follower) join(registry string) map[int]cluster.Ancestry {
 // CheckIsolation finds out whether a job on a single node can reach the peers that it may need, so that its user can be told before
 // the start. The first read of missing data would wait for the same search. A job of several nodes finds out from its resolver.
 func (s *Session) CheckIsolation(ctx context.Context) {
-	if len(s.Plan.Nodes) > 1 || s.Complete() {
+	wasCached := s.Complete() && s.Progress.FromRegistry.Load() == 0
+	if len(s.Plan.Nodes) > 1 || wasCached {
 		return
 	}
 	var earlier []cluster.Pull
