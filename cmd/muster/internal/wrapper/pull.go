@@ -15,6 +15,7 @@ import (
 
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
+	"github.com/muster-hpc/muster/cmd/muster/internal/open/jobswarm"
 	"github.com/muster-hpc/muster/internal/errtext"
 	"github.com/muster-hpc/muster/internal/hostpath"
 )
@@ -63,9 +64,11 @@ func (c *call) pull(ctx context.Context) error {
 	return errPulled
 }
 
-// tellUnchanged warns a step of several nodes that Apptainer pulls on each of them.
+// tellUnchanged warns a step of several nodes, or an array, that Apptainer pulls for each task.
 func (c *call) tellUnchanged(cause error) {
-	if launch.IsParallel() && c.opener.Config.Run.Share && !errors.Is(cause, fs.ErrExist) {
+	isOneOfTasks := jobswarm.InArray() && os.Getenv("SLURM_ARRAY_TASK_COUNT") != "1"
+	hasOtherTasks := launch.IsParallel() || isOneOfTasks
+	if hasOtherTasks && c.opener.Config.Run.Share && !errors.Is(cause, fs.ErrExist) {
 		c.tellFallback(c.ImageArg(), fmt.Sprintf("each task may download %s, because muster leaves this command to the real program (%s); "+
 			"pull a SIF once, and use that file instead", c.ImageArg(), errtext.Cause(cause.Error())))
 	}
