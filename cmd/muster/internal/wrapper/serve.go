@@ -122,7 +122,11 @@ func (s *server) tellLate(sentence string) {
 func (v view) whyUnshared(cause error) string {
 	why := "sharing has failed (" + errtext.Cause(cause.Error()) + "); MUSTER_LOG_LEVEL=debug shows more"
 	// Do not read the new file: some FUSE file systems would serve its pages as those of the open one.
-	if now, _ := hostpath.VersionOf(v.Source.URI); now.OnThisNode() != v.FileVersion || errors.Is(cause, origin.ErrFileChanged) {
+	var now string
+	if version, err := hostpath.VersionOf(v.Source.URI); err == nil {
+		now = version.OnThisNode()
+	}
+	if now != v.FileVersion || errors.Is(cause, origin.ErrFileChanged) {
 		why = "the file was replaced or modified after the start; give a new version a name of its own while jobs are running"
 	}
 	return "each node reads the rest of " + v.Source.URI + " by itself, because " + why
