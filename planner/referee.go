@@ -52,6 +52,7 @@ type Referee struct {
 	left     int       // parents that it has left
 	parents  int       // the most at one time, including those
 	best     float64   // the highest rate of any of them
+	received int64     // View.Received at the previous review
 	bestPace float64   // likewise, for the data that they had ready
 }
 
@@ -92,11 +93,13 @@ func (r *Referee) Review(v View, feeds []*Feed) []string {
 	if r.parents > 1 { // parents that share this node's link all send slowly
 		reference = min(reference, r.bestPace)
 	}
+	hasIdleLink := outpaceFactor*float64(v.Received-r.received) < reference*elapsed.Seconds() // or the parent would only share a full one
+	r.received = v.Received
 	why := make([]string, len(feeds))
 	for i, f := range feeds {
 		acceptable := max(othersFactor*others, leaveFactor*f.remaining()/nextRate) + leaveGain.Seconds()
 		isExcused := v.Starved || v.Background
-		if usesRegistry && f.isOutpacedBy(reference) {
+		if usesRegistry && hasIdleLink && f.isOutpacedBy(reference) {
 			acceptable, isExcused = leaveFactor*f.remaining()/v.RegistryRate+leaveGain.Seconds(), v.Starved
 		}
 		f.accrue(isExcused, elapsed, f.needs()/acceptable)

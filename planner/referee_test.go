@@ -241,6 +241,7 @@ func TestSilentOnlyParentIsLeftWhileOtherDataArrives(t *testing.T) {
 }
 
 // Each parent sends at the given rate, with 1 GB left. A parent that is rate-limited receives as slowly, but sends what it has at once.
+// View.Received stands for the bytes per second from other sources.
 func TestRegistryIsTheComparisonWhereNoParentIs(t *testing.T) {
 	for name, c := range map[string]struct {
 		view        View
@@ -251,6 +252,7 @@ func TestRegistryIsTheComparisonWhereNoParentIs(t *testing.T) {
 		"only parent":                 {View{RegistryRate: 100e6}, []float64{1e6}, false, true},
 		"only parent, a bit slower":   {View{RegistryRate: 100e6}, []float64{50e6}, false, false},
 		"only parent, own link":       {View{RegistryRate: 1e6}, []float64{1e6}, false, false},
+		"only parent, on a full link": {View{RegistryRate: 100e6, Received: 50e6}, []float64{1e6}, false, false},
 		"only parent, starved":        {View{RegistryRate: 100e6, Starved: true}, []float64{1e6}, false, false},
 		"background":                  {View{RegistryRate: 100e6, Background: true}, []float64{1e6, 50e6}, false, false},
 		"background with reads":       {View{RegistryRate: 100e6, Background: true, ReadsWait: true}, []float64{1e6, 50e6}, false, true},
@@ -271,8 +273,9 @@ func TestRegistryIsTheComparisonWhereNoParentIs(t *testing.T) {
 					f.Waited = at / 100
 				}
 			}
-			c.view.Now = time.Unix(0, 0).Add(at)
-			left = r.Review(c.view, feeds)[0] != ""
+			v := c.view
+			v.Now, v.Received = time.Unix(0, 0).Add(at), feeds[0].Got+int64(float64(c.view.Received)*at.Seconds())
+			left = r.Review(v, feeds)[0] != ""
 		}
 		if left != c.want {
 			t.Errorf("%s: left is %v", name, left)

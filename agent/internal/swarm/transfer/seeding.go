@@ -37,7 +37,17 @@ func newSeeding(m *members, blobs []*blob.Handle) *seeding {
 
 // delegates reports whether a fetch is left to the backup seeds. On-demand reads never are.
 func (g *seeding) delegates(ctx context.Context) bool {
-	return await.Closed(g.stopped) && !g.resumed.Load() && fetch.Priority(ctx) == ztoc.Prefetch
+	return await.Closed(g.stopped) && !g.resumed.Load() && fetch.Priority(ctx) == ztoc.Prefetch && g.hasBackup()
+}
+
+// hasBackup is false if this node has left all the others, as when the network between them is slow.
+func (g *seeding) hasBackup() bool {
+	for node := range g.Plan.Nodes {
+		if !g.unusable(node) {
+			return true
+		}
+	}
+	return false
 }
 
 func (g *seeding) advance() { g.advanced.Store(time.Now().UnixNano()) }
