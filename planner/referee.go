@@ -52,8 +52,8 @@ type Referee struct {
 	left     int       // parents that it has left
 	parents  int       // the most at one time, including those
 	best     float64   // the highest rate of any of them
-	received int64     // View.Received at the previous review
 	bestPace float64   // likewise, for the data that they had ready
+	received int64     // View.Received at the previous review
 }
 
 // Judge is Review for a caller with no other sign of starvation than that it calls late. all is View.Received.

@@ -54,33 +54,23 @@ func TestScriptAwaitingContainerIsRequeued(t *testing.T) {
 
 // TestStepAwaitsCompleteImage has an image that is mounted before the prolog's deadline, and complete only after it.
 func TestStepAwaitsCompleteImage(t *testing.T) {
-	onEachSlurm(t, slurm.Options{Nodes: 2, Set: map[string]string{"origin.plain-http": `["*"]`}}, func(c *cluster) {
-		padding := make([]byte, 32<<20)
-		_, _ = rand.NewChaCha8([32]byte{}).Read(padding)
-		r := failures.NewRegistry(c.t, c.Lab)
-		ref := r.Ref(c.pushWith("whole", []images.Entry{images.File("padding", string(padding))}, "/bin/dash"))
-		c.index("whole")
-		r.SetRate(256 << 10)
-		id, out := c.batch("#SBATCH -N2 --image-ready=complete --image="+ref, whichStep)
-		c.prints(out, "fetching, ")
-		if b, _ := os.ReadFile(out); strings.Contains(string(b), "h1 whole") {
-			c.t.Errorf("a task has started: %s", b)
-		}
-		r.SetRate(0)
-		c.ranIn(id, out, "whole", 2)
-	})
+	testAwaitsCompleteImage(t, 256<<10, "--image-ready=complete", whichStep)
 }
 
 // TestStepAsksForMoreThanItsJob has the option on a step that inherits the job's mounted image.
 func TestStepAsksForMoreThanItsJob(t *testing.T) {
+	testAwaitsCompleteImage(t, 1<<20, "", strings.Replace(whichStep, "srun", "srun --image-ready=complete", 1))
+}
+
+func testAwaitsCompleteImage(t *testing.T, rate int64, jobOption, step string) {
 	onEachSlurm(t, slurm.Options{Nodes: 2, Set: map[string]string{"origin.plain-http": `["*"]`}}, func(c *cluster) {
 		padding := make([]byte, 32<<20)
 		_, _ = rand.NewChaCha8([32]byte{}).Read(padding)
 		r := failures.NewRegistry(c.t, c.Lab)
 		ref := r.Ref(c.pushWith("whole", []images.Entry{images.File("padding", string(padding))}, "/bin/dash"))
 		c.index("whole")
-		r.SetRate(1 << 20)
-		id, out := c.batch("#SBATCH -N2 --image="+ref, strings.Replace(whichStep, "srun", "srun --image-ready=complete", 1))
+		r.SetRate(rate)
+		id, out := c.batch("#SBATCH -N2 "+jobOption+" --image="+ref, step)
 		c.prints(out, "fetching, ")
 		if b, _ := os.ReadFile(out); strings.Contains(string(b), "h1 whole") {
 			c.t.Errorf("a task has started: %s", b)

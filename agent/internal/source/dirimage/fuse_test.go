@@ -2,41 +2,20 @@ package dirimage
 
 import (
 	"os"
-	"os/exec"
 	"path/filepath"
 	"reflect"
-	"syscall"
 	"testing"
-	"time"
 
-	"golang.org/x/sys/unix"
+	"github.com/muster-hpc/muster/agent/internal/source/userfile/bindfstest"
 )
 
 // cachingClient mounts a directory as a client that caches attributes, names and missing names for an hour.
 func cachingClient(t *testing.T, server string, allowOther bool) string {
-	if _, err := exec.LookPath("bindfs"); err != nil || os.Geteuid() != 0 {
-		t.Skip("needs root and bindfs")
-	}
-	client := t.TempDir()
-	args := []string{"-f", "-o", "attr_timeout=3600,entry_timeout=3600,negative_timeout=3600", server, client}
+	options := []string{"-o", "attr_timeout=3600,entry_timeout=3600,negative_timeout=3600"}
 	if !allowOther {
-		args = append(args, "--no-allow-other")
+		options = append(options, "--no-allow-other")
 	}
-	bindfs := exec.Command("bindfs", args...)
-	check(t, bindfs.Start())
-	t.Cleanup(func() {
-		_ = bindfs.Process.Kill()
-		_ = bindfs.Wait()
-		check(t, syscall.Unmount(client, syscall.MNT_DETACH))
-	})
-	for deadline := time.Now().Add(time.Minute); time.Now().Before(deadline); time.Sleep(5 * time.Millisecond) {
-		var fs unix.Statfs_t
-		if unix.Statfs(client, &fs) == nil && fs.Type == unix.FUSE_SUPER_MAGIC {
-			return client
-		}
-	}
-	t.Fatal("bindfs has not mounted")
-	return ""
+	return bindfstest.Mount(t, server, options...)
 }
 
 // Each kind of file is replaced with each other kind on the server, after the client has cached the first.

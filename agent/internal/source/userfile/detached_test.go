@@ -4,36 +4,10 @@ import (
 	"bytes"
 	"errors"
 	"os"
-	"os/exec"
-	"syscall"
 	"testing"
-	"time"
 
-	"golang.org/x/sys/unix"
+	"github.com/muster-hpc/muster/agent/internal/source/userfile/bindfstest"
 )
-
-// mountByPath mounts a directory through a FUSE server that identifies files by their paths.
-func mountByPath(t *testing.T, server string) string {
-	if _, err := exec.LookPath("bindfs"); err != nil || os.Geteuid() != 0 {
-		t.Skip("needs root and bindfs")
-	}
-	client := t.TempDir()
-	bindfs := exec.Command("bindfs", "-f", server, client)
-	check(t, bindfs.Start())
-	t.Cleanup(func() {
-		_ = bindfs.Process.Kill()
-		_ = bindfs.Wait()
-		check(t, syscall.Unmount(client, syscall.MNT_DETACH))
-	})
-	for deadline := time.Now().Add(time.Minute); time.Now().Before(deadline); time.Sleep(5 * time.Millisecond) {
-		var fs unix.Statfs_t
-		if unix.Statfs(client, &fs) == nil && fs.Type == unix.FUSE_SUPER_MAGIC {
-			return client
-		}
-	}
-	t.Fatal("bindfs has not mounted")
-	return ""
-}
 
 func TestAnotherNodeReplacesAnOpenFileOnFUSE(t *testing.T) {
 	const size = 1 << 20
@@ -60,7 +34,7 @@ func TestAnotherNodeReplacesAnOpenFileOnFUSE(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			server := t.TempDir()
 			check(t, os.WriteFile(server+"/app.sif", old, 0o644))
-			path := mountByPath(t, server) + "/app.sif"
+			path := bindfstest.Mount(t, server) + "/app.sif"
 			f, err := Open(t.Context(), path, nil)
 			check(t, err)
 			defer f.Close()

@@ -27,11 +27,8 @@ func TestStepTakesOverFromProlog(t *testing.T) {
 			end := p.BeginWait(metric, "0", 0)
 			time.Sleep(time.Minute)
 			end()
-			var got time.Duration
 			w, _ := p.StartWait()
-			for _, span := range w.Spans {
-				got += span.End - span.Start
-			}
+			got := total(w.Spans)
 			if got != row.want {
 				t.Errorf("%+v: %v", row, w.Spans)
 			}
@@ -51,11 +48,8 @@ func TestProgramsBetweenStepsAreNoWait(t *testing.T) {
 					time.Sleep(2 * time.Second)
 				}
 			}
-			var got time.Duration
 			w, _ := p.StartWait()
-			for _, span := range w.Spans {
-				got += span.End - span.Start
-			}
+			got := total(w.Spans)
 			if got != 4*time.Second {
 				t.Errorf("first step %q: %v", first, w.Spans)
 			}
@@ -75,13 +69,17 @@ func TestLaterStepsAddTheirOwnWaits(t *testing.T) {
 			time.Sleep(time.Minute)
 			end()
 		}
-		var got time.Duration
 		w, _ := p.StartWait()
-		for _, span := range w.Spans {
-			got += span.End - span.Start
-		}
+		got := total(w.Spans)
 		if got != 6*time.Second || w.LaterHelper != 5*time.Second {
 			t.Errorf("%v in helpers, and spans %v", w.LaterHelper, w.Spans)
 		}
 	})
+}
+
+func total(spans []control.Phase) (sum time.Duration) {
+	for _, span := range spans {
+		sum += span.End - span.Start
+	}
+	return sum
 }

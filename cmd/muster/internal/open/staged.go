@@ -221,8 +221,7 @@ func (s *start) fromAgent(ctx context.Context, way route) (*image.Image, func(),
 func (s *start) nodesReadOneCache() bool {
 	jobNodes, _ := strconv.Atoi(os.Getenv("SLURM_JOB_NUM_NODES"))
 	isOneOfSteps := jobNodes > 1 && launch.Environment(os.Environ()).IdleNodes() == 0 // and not the batch script
-	isOneOfTasks := jobswarm.InArray() && os.Getenv("SLURM_ARRAY_TASK_COUNT") != "1"
-	hasOtherNodes := len(s.launch.Nodes) > 1 || isOneOfSteps || isOneOfTasks
+	hasOtherNodes := len(s.launch.Nodes) > 1 || isOneOfSteps || jobswarm.HasSiblings()
 	if !hasOtherNodes || s.ref.IsLocal() {
 		return false
 	}

@@ -66,8 +66,7 @@ func (c *call) pull(ctx context.Context) error {
 
 // tellUnchanged warns a step of several nodes, or an array, that Apptainer pulls for each task.
 func (c *call) tellUnchanged(cause error) {
-	isOneOfTasks := jobswarm.InArray() && os.Getenv("SLURM_ARRAY_TASK_COUNT") != "1"
-	hasOtherTasks := launch.IsParallel() || isOneOfTasks
+	hasOtherTasks := launch.IsParallel() || jobswarm.HasSiblings()
 	if hasOtherTasks && c.opener.Config.Run.Share && !errors.Is(cause, fs.ErrExist) {
 		c.tellFallback(c.ImageArg(), fmt.Sprintf("each task may download %s, because muster leaves this command to the real program (%s); "+
 			"pull a SIF once, and use that file instead", c.ImageArg(), errtext.Cause(cause.Error())))

@@ -10,6 +10,9 @@ import (
 // InArray reports whether this process belongs to a Slurm job array.
 func InArray() bool { return ArrayJob(os.Getenv) != "" }
 
+// HasSiblings reports whether this process belongs to a Slurm job array with other tasks.
+func HasSiblings() bool { return InArray() && os.Getenv("SLURM_ARRAY_TASK_COUNT") != "1" }
+
 // ArrayJob returns the name of a process's Slurm job array, or "". One of the array's tasks has the same name.
 func ArrayJob(getenv func(string) string) string {
 	if id := getenv("SLURM_ARRAY_JOB_ID"); id != "" {
