@@ -67,7 +67,7 @@ func TestMembersPreferLocalBlobs(t *testing.T) {
 	must(t, os.WriteFile(p.Apptainer.BlobPath(d), local, 0o644))
 	o, err := p.WithSettings(image.Options{})
 	must(t, err)
-	member, err := p.memberOptions(o)
+	member, err := p.memberOptions(nil, o)
 	must(t, err)
 	repo, err := member.Repository(server.Addr+"/app", nil)
 	must(t, err)

@@ -8,6 +8,7 @@ import (
 	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/cmd/muster/internal/config/registries"
+	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
 )
 
 // WithSettings returns o with the fields that the settings determine.
@@ -24,7 +25,7 @@ func (p Opener) WithSettings(o image.Options) (_ image.Options, err error) {
 }
 
 // memberOptions configures a swarm in this process like a direct pull with o.
-func (p Opener) memberOptions(o image.Options) (agent.MemberOptions, error) {
+func (p Opener) memberOptions(l *launch.Launch, o image.Options) (agent.MemberOptions, error) {
 	open, err := registries.ForMember(*p.Config, p.Version)
 	repository := func(ref string, secret map[string]string) (origin.Repository, error) {
 		repo, err := open(ref, secret)
@@ -34,8 +35,8 @@ func (p Opener) memberOptions(o image.Options) (agent.MemberOptions, error) {
 		return p.PreferCached(repo), nil
 	}
 	var approve func(context.Context, origin.Image, uint32) error
-	if o.OnResolved != nil {
-		approve = func(_ context.Context, img origin.Image, _ uint32) error { return o.OnResolved(img) }
+	if o.OnResolved != nil { // its context ends with the start, but a member goes on resolving for later nodes
+		approve = func(ctx context.Context, img origin.Image, _ uint32) error { return p.approver(ctx, l)(img) }
 	}
 	return agent.MemberOptions{
 		Store: o.Store, Repository: repository, SpanSize: o.SpanSize, NoIndex: o.NoIndex, Tool: o.Tool,

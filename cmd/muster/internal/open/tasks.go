@@ -22,7 +22,7 @@ func (s *start) fromTasks(ctx context.Context, way route) (*image.Image, func(),
 	if err != nil {
 		return nil, nil, err
 	}
-	member, err := s.memberOptions(o)
+	member, err := s.memberOptions(&s.launch, o)
 	if err != nil {
 		return nil, nil, err
 	}

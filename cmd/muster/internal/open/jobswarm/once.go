@@ -13,7 +13,7 @@ import (
 )
 
 // Once has the first task of a job call ask, and gives its answer to the others. A task asks by itself outside a job, if the home
-// directory is read-only, or if there is no answer after patience.
+// directory is read-only, or if there is no answer after patience. If ctx has ended, the answer means nothing.
 func Once(ctx context.Context, job, subject string, patience time.Duration, ask func() string) string {
 	claim, err := jobFile(job, subject, ".asked")
 	if err != nil || job == "" {
@@ -23,7 +23,8 @@ func Once(ctx context.Context, job, subject string, patience time.Duration, ask 
 	result := claim + "-answer"
 	err = createLink(claim, "asked")
 	if errors.Is(err, fs.ErrExist) {
-		if answer, found := strings.CutPrefix(awaitLink(ctx, claim, result, patience), prefix); found {
+		answer, found := strings.CutPrefix(awaitLink(ctx, claim, result, patience), prefix)
+		if found || ctx.Err() != nil { // the claim is another task's, and must stay
 			return answer
 		}
 	}
