@@ -9,13 +9,13 @@ import (
 	"github.com/muster-hpc/muster/report"
 )
 
-// One node of a step pulls, and two others wait for its file.
+// One node of a step pulls, and two others wait for its file, and copy it.
 func TestWaitForAnotherTaskCountsInJobAndPeriod(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T) {
 		j := newTimedJob(t, false)
 		time.Sleep(8 * time.Second)
 		for _, n := range j.nodes[:2] {
-			q := control.OwnWaitRequest{Stage: j.request, OtherTask: 7 * time.Second}
+			q := control.OwnWaitRequest{Stage: j.request, OtherTask: 5 * time.Second, Copy: 2 * time.Second}
 			q.Stage.Waited = time.Second
 			j.must(n.client.OwnWait(t.Context(), q))
 		}

@@ -19,7 +19,7 @@ const (
 
 // A Delay is a phase that made a whole start slow.
 type Delay struct {
-	Phase   string  `json:"phase"`   // start, requeue, request, rendezvous, retry, resolve, index, checks, mount, download, pull, other task, later step (on some nodes), pod or read
+	Phase   string  `json:"phase"`   // start, requeue, request, rendezvous, retry, resolve, index, checks, mount, download, pull, copy, other task, later step (on some nodes), pod or read
 	Seconds float64 `json:"seconds"` // duration on the node that waited longest
 	Cause   string  `json:"cause"`
 	Remedy  string  `json:"remedy"`
@@ -63,7 +63,7 @@ func longestWait(visits []*visit) *visit {
 
 // explain sets the slow nodes and the delays of a report.
 func (r *Report) explain(by route, run, earlier, ofImage []*visit) {
-	r.Slow = slowHosts(r)
+	r.Slow = slowHosts(r, by)
 	r.wasDisrupted = len(earlier) > 0 || slices.ContainsFunc(run, func(v *visit) bool {
 		w := measured(v.Record)
 		wasOverlapped := v.unwaited() >= max(slowStart/2, v.took()/10) // its wait says nothing about the download's speed
@@ -219,7 +219,9 @@ func (e explainer) causeOf(phase string, seconds float64) Delay {
 	case control.PartRendezvous:
 		return e.rendezvous(seconds)
 	case control.PartOtherTask:
-		return Delay{Kind: causePull, Cause: "another task was still downloading or converting the image", Remedy: "pull it before you submit the job"}
+		return Delay{Kind: causePull, Cause: "another task was still downloading or converting the image", Remedy: e.pullFirst()}
+	case control.PartCopy:
+		return Delay{Kind: causePull, Cause: "the job's pull copied the image from Apptainer's cache", Remedy: e.pullFirst()}
 	case control.PartPull:
 		return e.pulling(seconds)
 	case phaseRetry:
@@ -300,7 +302,11 @@ func (e explainer) resolving(seconds float64) Delay {
 	case slices.ContainsFunc(e.run, func(v *visit) bool { return v.State.Offline }):
 		return Delay{Kind: CauseOrigin, Cause: "the registry was unavailable or too slow, so the version that was resolved before was started", Remedy: slowSourceRemedy(source)}
 	case e.most(func(v *visit) float64 { return measured(v.Record).Resolving.Seconds() }) < enough*seconds:
-		return e.unexplained("while node %s waited for the image to be resolved")
+		d := e.unexplained("while node %s waited for the image to be resolved")
+		if len(e.run) > 1 { // another node may have held it up
+			d.Cause = "unexplained, while the nodes waited for the image to be resolved"
+		}
+		return d
 	case isFile(e.r.Image):
 		return Delay{Kind: CauseOrigin, Cause: "the image was slow to list or read", Remedy: slowSourceRemedy(source) + ", or use a registry"}
 	case smallLayers >= enough*seconds:
@@ -312,8 +318,12 @@ func (e explainer) resolving(seconds float64) Delay {
 	return Delay{Kind: CauseOrigin, Cause: "the registry was slow to resolve the image", Remedy: slowSourceRemedy(source)}
 }
 
+func (e explainer) pullFirst() string {
+	return fmt.Sprintf("run 'muster pull %s' before you submit the job, and let the job start that file", shellWord(e.r.Image))
+}
+
 func (e explainer) pulling(seconds float64) Delay {
-	d := Delay{Kind: causePull, Cause: "the job pulled the whole image and converted it to a file", Remedy: "pull it before you submit the job"}
+	d := Delay{Kind: causePull, Cause: "the job pulled the whole image and converted it to a file", Remedy: e.pullFirst()}
 	if idle := measured(e.longest.Record).IdleNodes; idle > 0 {
 		d.Cause += fmt.Sprintf(" while it had %d nodes", idle+1)
 	}
@@ -420,11 +430,11 @@ func (e explainer) bottleneck(seconds float64) (_ Delay, found bool) {
 	case writer.Work.Write.Seconds() >= enough*seconds:
 		return Delay{Kind: CauseDisk, Cause: slowDiskCause(writer.State.Host), Remedy: remedies[CauseDisk]}, true
 	case sender != "":
-		return Delay{Kind: CauseLink, Cause: slowSenderCause(sender), Remedy: remedies[CauseLink]}, true
+		return Delay{Kind: CauseLink, Cause: slowSenderCause(sender), Remedy: e.by.aboutNode(CauseLink, sender)}, true
 	case allLinks && middle(e.r.Hosts).busy < busyHost:
 		return slowLinks(e.r), true
 	case isFetcherSlow && fetcher.Work.Busy < busyHost:
-		return Delay{Kind: CauseLink, Cause: slowLinkCause(fetcher.Host), Remedy: remedies[CauseLink]}, true
+		return Delay{Kind: CauseLink, Cause: slowLinkCause(fetcher.Host), Remedy: e.by.aboutNode(CauseLink, fetcher.Host)}, true
 	case allLinks || isFetcherSlow: // the links or the CPUs, but not the origin
 	case e.waitedForOrigin(seconds, behindLink, func(v *visit) float64 { return measured(v.Record).Fetching.Seconds() }):
 		cause := "the " + originOf(e.r.Image) + " was the bottleneck" + fromOrigin(e.r)
@@ -433,7 +443,7 @@ func (e explainer) bottleneck(seconds float64) (_ Delay, found bool) {
 		}
 		return Delay{Kind: CauseOrigin, Cause: cause, Remedy: e.slowOriginRemedy()}, true
 	case behindLink != "":
-		return Delay{Kind: CauseLink, Cause: slowLinkCause(behindLink), Remedy: remedies[CauseLink]}, true
+		return Delay{Kind: CauseLink, Cause: slowLinkCause(behindLink), Remedy: e.by.aboutNode(CauseLink, behindLink)}, true
 	}
 	for _, s := range e.r.Slow {
 		if s.Host == e.longest.State.Host && s.Cause != CauseUnknown && s.More >= enough*seconds {
@@ -590,12 +600,10 @@ func slowSourceRemedy(source string) string {
 	return "keep the image on a faster " + source
 }
 
-// remedies say what to do about a slow node.
+// remedies say what to do about a slow node. route.aboutNode has those that depend on the scheduler.
 var remedies = map[Cause]string{
-	CauseParent:  "ask the administrator to check the node that it waited for",
-	CauseDisk:    "ask the administrator to check the disk of its cache (store.dir)",
-	CauseLink:    "exclude the node, and ask the administrator to check its network link",
-	CauseCPU:     "request whole nodes, or ask the administrator what else ran there",
-	causeAgent:   "ask the administrator whether that agent was stopped, swapped out or short of CPU time",
-	CauseUnknown: "if it recurs, exclude the node and tell the administrator",
+	CauseParent: "ask the administrator to check the node that it waited for",
+	CauseDisk:   "ask the administrator to check the disk of its cache (store.dir)",
+	CauseCPU:    "request whole nodes, or ask the administrator what else ran there",
+	causeAgent:  "ask the administrator whether that agent was stopped, swapped out or short of CPU time",
 }

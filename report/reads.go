@@ -154,7 +154,7 @@ func readDelay(r *Report, by route) []Delay {
 		if node == r.slowSender {
 			cause = slowSenderCause(node)
 		}
-		d.Kind, d.Cause, d.Remedy = CauseLink, "the job read files that had not arrived, and "+cause, remedies[CauseLink]
+		d.Kind, d.Cause, d.Remedy = CauseLink, "the job read files that had not arrived, and "+cause, by.aboutNode(CauseLink, node)
 		return []Delay{d}
 	}
 	if node, isDisk := strings.CutPrefix(r.Reads.Source, sourceDisk); isDisk {

@@ -40,11 +40,26 @@ func (by route) lateStart() string {
 	case by.scheduler == "kubernetes":
 		return "see in its pod's events whether the pod waited for a node"
 	case by.scheduler == "slurm" && by.mounted:
-		return prolog + "; Slurm starts all nodes together only with PrologFlags=Alloc"
+		return prolog + ", and whether Slurm has PrologFlags=Alloc"
 	case by.scheduler != "" && by.mounted:
 		return prolog
 	}
 	return "check what ran on that node before the image was requested"
+}
+
+// aboutNode is the remedy for a cause on one node.
+func (by route) aboutNode(cause Cause, node string) string {
+	exclude := "exclude the node"
+	if by.scheduler == "slurm" {
+		exclude = fmt.Sprintf("submit with '--exclude=%s'", shellWord(node))
+	}
+	switch cause {
+	case CauseLink:
+		return exclude + ", and ask the administrator to check its network link"
+	case CauseUnknown:
+		return "if it recurs, " + exclude + " and tell the administrator"
+	}
+	return remedies[cause]
 }
 
 // prestage says how to get an image to the nodes before the job.

@@ -58,7 +58,7 @@ func (m medians) exceededBy(h Host) bool {
 }
 
 // slowHosts finds slow hosts and what stands out of their work.
-func slowHosts(r *Report) []Slow {
+func slowHosts(r *Report, by route) []Slow {
 	// A node that has run no task did not wait, and would make the others look slow.
 	all := slices.DeleteFunc(r.done(), func(h Host) bool { return h.Took == 0 })
 	for i, h := range all { // a node that came early is not slow
@@ -86,7 +86,7 @@ func slowHosts(r *Report) []Slow {
 		if s.Cause, s.Why = why(h, byName, mid, more, originOf(r.Image)); s.Cause == CauseUnknown {
 			s.Why += lostIn(h, all)
 		}
-		s.Remedy = remedies[s.Cause]
+		s.Remedy = by.aboutNode(s.Cause, s.Host)
 		if s.Cause == CauseOrigin {
 			s.Remedy = slowSourceRemedy(originOf(r.Image))
 		}

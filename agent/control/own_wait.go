@@ -11,6 +11,8 @@ type OwnWaitRequest struct {
 	Stage StageRequest `json:"stage"`
 	// OtherTask is how long the command then waited for another task's download.
 	OtherTask time.Duration `json:"otherTask,omitempty"`
+	// Copy follows that; see PartCopy.
+	Copy time.Duration `json:"copy,omitempty"`
 	// Offline is as in HostState. Unreachable is the error of a lookup after which no image has started.
 	Offline     bool   `json:"offline,omitempty"`
 	Unreachable string `json:"unreachable,omitempty"`

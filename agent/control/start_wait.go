@@ -54,6 +54,9 @@ const PartPull = "pull"
 // PartOtherTask is the time in which a command waited for another task to download or convert the image.
 const PartOtherTask = "other task"
 
+// PartCopy is the time in which a pull copied its SIF from Apptainer's cache.
+const PartCopy = "copy"
+
 // The names of spans in which a step waited, as for its credential helper, before it asked for an image that was ready.
 const (
 	PartLaterStep  = "later step"

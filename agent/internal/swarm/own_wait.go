@@ -14,8 +14,10 @@ import (
 
 // OwnWait records the wait of a caller's command that stages nothing.
 func (sw *Swarm) OwnWait(ctx context.Context, c control.Caller, q control.OwnWaitRequest) error {
-	lookup := min(max(q.Stage.Waited, 0), progress.MaxWaited)
-	took := lookup + min(max(q.OtherTask, 0), progress.MaxWaited)
+	bounded := func(d time.Duration) time.Duration { return min(max(d, 0), progress.MaxWaited) }
+	lookup := bounded(q.Stage.Waited)
+	cached := lookup + bounded(q.OtherTask)
+	took := cached + bounded(q.Copy)
 	clock, began := history.Now(), time.Now().Add(-took).Round(0)
 	q.Stage.UID, q.Stage.Here, q.Stage.Announce = -1, true, false
 	request, err := sw.RequestOf(ctx, c, q.Stage)
@@ -30,7 +32,11 @@ func (sw *Swarm) OwnWait(ctx context.Context, c control.Caller, q control.OwnWai
 		State: control.HostState{Host: sw.o.Name, Phase: control.PhaseDone, Ready: control.Mounted, Took: took, Offline: q.Offline},
 		Share: &control.WaitShare{Start: sw.Log.Waiting.Share(&account, true)},
 		StartWait: &control.StartWait{
-			Spans:     []control.Phase{{Name: control.PartResolve, End: lookup}, {Name: control.PartOtherTask, Start: lookup, End: took}},
+			Spans: []control.Phase{
+				{Name: control.PartResolve, End: lookup},
+				{Name: control.PartOtherTask, Start: lookup, End: cached},
+				{Name: control.PartCopy, Start: cached, End: took},
+			},
 			IdleNodes: idleNodesOf(q.Stage), Released: took, Resolving: lookup, CredentialHelper: request.CredentialHelper,
 		},
 	}

@@ -35,12 +35,14 @@ type Waited struct {
 	OtherTask time.Duration // for another task's download into Apptainer's cache
 	// OtherNodes is the time until the step's nodes had met to share the download.
 	OtherNodes time.Duration `json:",omitempty"`
+	// Copy is the time in which a pull copied its SIF from Apptainer's cache.
+	Copy time.Duration `json:",omitempty"`
 	// Helper is the part of Lookup in which the wrapper's credential helper ran, for credhelper.Inherit.
 	Helper time.Duration `json:",omitempty"`
 }
 
 // Total returns the sum of the waits.
-func (w Waited) Total() time.Duration { return w.Lookup + w.OtherTask + w.OtherNodes }
+func (w Waited) Total() time.Duration { return w.Lookup + w.OtherTask + w.OtherNodes + w.Copy }
 
 // IsFirstNode reports whether this is the launch's first or only node. That node does the work that is needed once per launch.
 func (l Launch) IsFirstNode() bool { return len(l.Nodes) == 0 || l.Nodes[0] == l.Self }

@@ -27,6 +27,12 @@ import (
 // SlowStart is the shortest container start that counts as slow. "muster report" uses the same threshold.
 const SlowStart = 2 * time.Second
 
+// isNoticeable reports whether a task's earlier waits, and its start, are worth a record. The limit is lower for the copy that ends a pull,
+// because the rest of that pull may have a record.
+func isNoticeable(waited launch.Waited, start time.Duration) bool {
+	return waited.Total()+start >= SlowStart || waited.Copy >= SlowStart/20
+}
+
 // A soloRecord is the history record for a node that opens its image directly. For other nodes, the agent or jobswarm.Join writes
 // the record.
 //
@@ -71,7 +77,7 @@ var ErrUsedCache = errors.New("the cached version was used")
 // RecordWaited records the waits of a task that goes on without opening the image.
 func (p Opener) RecordWaited(name string, waited launch.Waited, outcome error) {
 	ref, err := parse(name)
-	if err != nil || waited.Total() < SlowStart {
+	if err != nil || !isNoticeable(waited, 0) {
 		return
 	}
 	l := launch.Current()
@@ -111,7 +117,7 @@ func (p Opener) recordAtAgent(s *soloRecord, outcome error) error {
 	}
 	defer client.Close()
 	r, l := s.record, s.Launch
-	q := control.OwnWaitRequest{OtherTask: l.OtherTask, Offline: errors.Is(outcome, ErrUsedCache), Stage: control.StageRequest{
+	q := control.OwnWaitRequest{OtherTask: l.OtherTask, Copy: l.Copy, Offline: errors.Is(outcome, ErrUsedCache), Stage: control.StageRequest{
 		Job: r.Job, Image: r.Image, Step: r.Step, Revision: store.Key(r.ID), Waited: l.Lookup, CredentialHelper: credhelper.Elapsed(),
 		IdleNodes: launch.Environment(os.Environ()).IdleNodes(),
 	}}
@@ -209,7 +215,7 @@ func (s *soloRecord) endStart(w control.StartWait, part string) {
 	w.Spans = append(s.attempts, control.Phase{Name: part, Start: s.aloneFrom, End: s.record.State.Took})
 	w.Resolving, w.Fetching, w.Failure = max(0, w.Resolving-s.aloneFrom), s.fetching.Elapsed(), s.failure
 	s.record.StartWait = &w
-	if s.Launch.Waited.Total()+s.record.State.Took >= SlowStart || s.record.State.Fallback != "" || s.wasRefused || part == control.PartPull {
+	if isNoticeable(s.Launch.Waited, s.record.State.Took) || s.record.State.Fallback != "" || s.wasRefused || part == control.PartPull {
 		lifecycle.WaitBriefly(s.Save)
 	}
 }

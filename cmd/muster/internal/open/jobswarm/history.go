@@ -75,8 +75,9 @@ func beginEarlier(r control.Record, waited launch.Waited) control.Record {
 	if d > 0 && len(w.Spans) > 0 {
 		earlier := []control.Phase{
 			{Name: control.PartResolve, End: waited.Lookup},
-			{Name: control.PartOtherTask, Start: waited.Lookup, End: d - waited.OtherNodes},
-			{Name: control.PartRendezvous, Start: d - waited.OtherNodes, End: d},
+			{Name: control.PartOtherTask, Start: waited.Lookup, End: waited.Lookup + waited.OtherTask},
+			{Name: control.PartRendezvous, Start: waited.Lookup + waited.OtherTask, End: d - waited.Copy},
+			{Name: control.PartCopy, Start: d - waited.Copy, End: d},
 		}
 		w.Spans, w.Resolving = append(earlier, shift(w.Spans, d)...), w.Resolving+waited.Lookup
 	}
