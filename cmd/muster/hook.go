@@ -16,6 +16,7 @@ import (
 	"github.com/muster-hpc/muster/cmd/muster/internal/scheduler/importer"
 	"github.com/muster-hpc/muster/cmd/muster/internal/scheduler/prolog"
 	"github.com/muster-hpc/muster/cmd/muster/internal/scheduler/step"
+	"github.com/muster-hpc/muster/internal/credhelper"
 )
 
 func (a *app) hookCommand() *cobra.Command {
@@ -96,6 +97,7 @@ func (a *app) secretCommand() *cobra.Command {
 				return err
 			}
 			secret, err := a.userSecret(cmd.Context(), ref)
+			credhelper.Note(cmd.ErrOrStderr())
 			if err != nil {
 				return err
 			}

@@ -2,6 +2,9 @@
 package credhelper
 
 import (
+	"fmt"
+	"io"
+	"strings"
 	"sync/atomic"
 	"time"
 
@@ -21,6 +24,23 @@ func Begin() (end func()) {
 
 // Inherit sets the time that the same command has waited in the process that started this one.
 func Inherit(d time.Duration) { inherited.Store(int64(d)) }
+
+const notePrefix = "muster: the credential helper took "
+
+// Note writes the time for InheritNoted, if a helper has run.
+func Note(w io.Writer) {
+	if d := Elapsed(); d > 0 {
+		fmt.Fprintf(w, "%s%v\n", notePrefix, d)
+	}
+}
+
+// InheritNoted is Inherit for the output of a process that has looked up the credentials for this one.
+func InheritNoted(output string) {
+	_, rest, _ := strings.Cut(output, notePrefix)
+	line, _, _ := strings.Cut(rest, "\n")
+	d, _ := time.ParseDuration(line) // without a note, no helper has run
+	Inherit(d)
+}
 
 // Elapsed returns how long the command has waited for helpers.
 func Elapsed() time.Duration { return time.Duration(inherited.Load()) + running.Elapsed() }

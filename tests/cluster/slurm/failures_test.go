@@ -205,11 +205,15 @@ func (c *cluster) prologCredentials() {
 	id, err := c.Shell(c.Ctl, fmt.Sprintf(`echo eve:x:4713:4713::%[1]s:/bin/sh >>/etc/passwd; echo project:x:4800:eve >>/etc/group
 		mkdir -p %[1]s/.docker %[1]s/.local/bin; cd %[1]s; chgrp project ..; chmod 750 ..
 		echo '{"credsStore": "site"}' >.docker/config.json
-		printf '#!/bin/sh\ncat ~/login\n' >.local/bin/docker-credential-site; chmod +x .local/bin/*
+		printf '#!/bin/sh\nsleep 3; cat ~/login\n' >.local/bin/docker-credential-site; chmod +x .local/bin/*
 		echo '{"Username": "eve", "Secret": "secret"}' >login; chown -R eve .
 		HOME=$PWD TMPDIR=/tmp setpriv --reuid eve --regid 4713 --init-groups sbatch --parsable -pgood -oout --comment=image=%[2]s --wrap 'cat $MUSTER_ROOTFS/which'`, home, ref))
 	c.must(err)
 	c.same(c.finished(strings.TrimSpace(id), home+"/out"), "groups")
+	text, err := c.Muster(c.Ctl, "report", strings.TrimSpace(id))
+	if err != nil || !strings.Contains(text, "your credential helper was slow") {
+		c.t.Errorf("the report of a prolog that waited for a helper: %v: %s", err, text)
+	}
 }
 
 func (c *cluster) outages() {

@@ -19,6 +19,7 @@ import (
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/cmd/muster/internal/account"
 	"github.com/muster-hpc/muster/cmd/muster/internal/scheduler/hook"
+	"github.com/muster-hpc/muster/internal/credhelper"
 	"github.com/muster-hpc/muster/jobhooks"
 )
 
@@ -47,7 +48,8 @@ func (l Lookup) Credentials(ctx context.Context, j jobhooks.Job, environ []strin
 		return nil
 	}
 	var secret map[string]string
-	out, err := l.hookAsUser(ctx, j, who, environ, "secret")
+	out, notes, err := l.hookAsUser(ctx, j, who, environ, "secret")
+	credhelper.InheritNoted(notes)
 	if err != nil || json.Unmarshal(out, &secret) != nil {
 		return nil
 	}
@@ -71,13 +73,13 @@ func (l Lookup) MayDiffer(ctx context.Context, j jobhooks.Job) bool {
 	if !ok || !filepath.IsAbs(who.Home) || !mayFindAny(ctx, j.UID, j.GID, origin.CredentialFiles(who.Home, j.UID)...) {
 		return ctx.Err() != nil
 	}
-	out, err := l.hookAsUser(ctx, j, who, nil, "uses-helper")
+	out, _, err := l.hookAsUser(ctx, j, who, nil, "uses-helper")
 	return err != nil || strings.TrimSpace(string(out)) != "false"
 }
 
-// hookAsUser returns the output of 'muster hook NAME IMAGE', run as the job's user with all their groups. The process is
-// abandoned if it hangs in the home directory.
-func (l Lookup) hookAsUser(ctx context.Context, j jobhooks.Job, who account.Account, environ []string, name string) ([]byte, error) {
+// hookAsUser returns the standard output and standard error of 'muster hook NAME IMAGE', run as the job's user with all their groups.
+// The process is abandoned if it hangs in the home directory.
+func (l Lookup) hookAsUser(ctx context.Context, j jobhooks.Job, who account.Account, environ []string, name string) (_ []byte, stderr string, _ error) {
 	exe, _ := os.Executable() // without one, the command does not start
 	cmd := exec.CommandContext(ctx, cmp.Or(l.Program, exe), "--config", os.DevNull, "hook", name, j.Image)
 	cmd.Dir = "/"
@@ -89,16 +91,16 @@ func (l Lookup) hookAsUser(ctx context.Context, j jobhooks.Job, who account.Acco
 		cmd.SysProcAttr.Credential = &syscall.Credential{Uid: j.UID, Gid: j.GID, Groups: groupsOf(ctx, who.Name)}
 	}
 	cmd.Cancel = func() error { return unix.Kill(-cmd.Process.Pid, unix.SIGKILL) }
-	out := hook.Limited{Left: maxCredentials}
-	cmd.Stdout = &out
+	out, notes := hook.Limited{Left: maxCredentials}, hook.Limited{Left: maxCredentials}
+	cmd.Stdout, cmd.Stderr = &out, &notes
 	cmd.WaitDelay = time.Second
 	done := make(chan error, 1)
 	go func() { done <- cmd.Run() }()
 	select {
 	case err := <-done:
-		return out.Kept.Bytes(), err
+		return out.Kept.Bytes(), notes.Kept.String(), err
 	case <-ctx.Done():
-		return nil, ctx.Err()
+		return nil, "", ctx.Err()
 	}
 }
 
