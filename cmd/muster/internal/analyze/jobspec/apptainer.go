@@ -94,7 +94,7 @@ func (r *scriptReader) isOn(c cmdline.Command, flag string) bool {
 // pull counts the image of "apptainer pull" or "apptainer build".
 func (r *scriptReader) pull(at place, c cmdline.Command) {
 	if !strings.Contains(c.ImageArg(), ":") && !isUnknown(c.ImageArg()) && !isSIF(c.ImageArg()) {
-		r.job.skip("Line %d: what building from %.80q downloads is not counted.", at.line, c.ImageArg())
+		r.build(at, c)
 		return
 	}
 	ref := r.apptainerImage(at, c.ImageArg())
@@ -124,6 +124,10 @@ func (r *scriptReader) apptainerImage(at place, arg string) string {
 	case "oras", "http", "https":
 		return arg
 	case "docker-archive", "oci-archive", "oci":
+		file := r.file(at, localFile(arg))
+		if _, isWritten := r.written[r.fileKey(file)]; isWritten {
+			return file
+		}
 		return scheme + ":" + strings.TrimPrefix(rest, "//")
 	case "instance": // counted where it starts
 		return ""

@@ -129,6 +129,9 @@ func (r *scriptReader) command(at place, c command) {
 		case mayBeProgram && name == "enroot":
 			r.enroot(at, words)
 			return
+		case mayBeProgram && name == "skopeo":
+			r.skopeo(at, words)
+			return
 		case mayBeProgram && name == "shifter":
 			r.shifter(at, words)
 			return

@@ -16,6 +16,7 @@ var routeExamples = []struct{ script, want, note string }{
 	{"apptainer pull docker://o/a\nsrun apptainer run /home/me/a_latest.sif", "o/a 0 converted", "the file of that name"},
 	{"apptainer pull a.sif docker://a", "a 1 converted", "no command is seen to start it"},
 	{"enroot import docker://r.io#a", "r.io/a 1 converted", "no command is seen to start it"},
+	{"skopeo copy docker://a oci-archive:a.tar:1\napptainer build a.sif oci-archive://a.tar\nsrun apptainer run a.sif", "a 0 converted", "skopeo's copy"},
 	{"srun apptainer run a:1.sif", "a:1.sif 0 file", ""},
 	{"srun apptainer run --unsquash a.sif", "a.sif 0 file whole", "unpacks its image again"},
 	{"wget http://localhost/a.sif\nsrun apptainer run a.sif", "a.sif 0 file", "by wget is not counted"},
