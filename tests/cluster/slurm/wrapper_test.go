@@ -75,11 +75,17 @@ func (s *apptainerSite) pull() int64 {
 	return s.job("MUSTER_RUN_SHARE=false singularity pull app.sif docker://"+s.ref+"; echo pulled", "pulled")
 }
 
+// lastReports returns the login node's reports of the last job.
+func (s *apptainerSite) lastReports() (all []report.Report) {
+	s.t.Helper()
+	s.must(json.Unmarshal([]byte(s.ok("sh", "-c", s.socket()+"; "+binary+` report --json $(cat job-id) | tr -d '\n'`)[0]), &all))
+	return all
+}
+
 // reportsOneCopy checks the login node's report of the last job: one stage on all nodes, which read their source once.
 func (s *apptainerSite) reportsOneCopy() {
 	s.t.Helper()
-	var all []report.Report
-	s.must(json.Unmarshal([]byte(s.ok("sh", "-c", s.socket()+"; "+binary+` report --json $(cat job-id) | tr -d '\n'`)[0]), &all))
+	all := s.lastReports()
 	if len(all) != 1 || all[0].Nodes != 4 || all[0].Ready != 4 {
 		s.t.Fatalf("the report is %+v", all)
 	}
@@ -99,10 +105,18 @@ func (s *apptainerSite) reportsPull() {
 	ref := s.pushWith("pulled", nil, "/bin/cat", "/usr/bin/cksum")
 	s.Origin.Inject(registry.Match{Kind: registry.Manifest}, 1, registry.Delay(3*time.Second))
 	s.job("MUSTER_ORIGIN_PLAIN_HTTP='*' "+binary+" pull "+ref+" slow.sif >&2; echo pulled", "pulled")
-	var all []report.Report
-	s.must(json.Unmarshal([]byte(s.ok("sh", "-c", s.socket()+"; "+binary+` report --json $(cat job-id) | tr -d '\n'`)[0]), &all))
+	all := s.lastReports()
 	if len(all) != 1 || all[0].Waiting < 4*3 || len(all[0].Delays) != 1 || all[0].Delays[0].Phase != "pull" {
 		s.t.Errorf("the report of a pull is %+v", all)
+	}
+
+	// The wrapper copies a cached SIF to a slow disk.
+	cached := "APPTAINER_CACHEDIR=$PWD/pulled %s singularity pull -F slow.sif docker://" + ref + " >&2; echo pulled"
+	s.job(fmt.Sprintf(cached, ""), "pulled")
+	s.job(fmt.Sprintf(cached, "strace -f -o /dev/null -e trace=copy_file_range -e inject=copy_file_range:delay_enter=3000000:when=1"), "pulled")
+	all = s.lastReports()
+	if len(all) != 1 || all[0].Waiting < 4*3 || !slices.ContainsFunc(all[0].Delays, func(d report.Delay) bool { return d.Phase == "copy" }) {
+		s.t.Errorf("the report of a cached pull is %+v", all)
 	}
 }
 
@@ -134,6 +148,7 @@ func TestApptainerJobWithoutInstallation(t *testing.T) {
 		s.reportsOneCopy()
 	}
 	s.job(`srun --ntasks-per-node=1 -n4 sh -c 'singularity pull $SLURM_PROCID.sif docker://`+s.ref+`' 2>&1 | grep -c 'each task that pulls'`, "1")
+	s.job(`srun --ntasks-per-node=1 -n4 singularity pull oras://`+s.ref+` 2>&1 | grep -c 'each task may download'`, "1")
 	mount := `srun --ntasks-per-node=1 -n4 sh -c 'D=$MUSTER_STORE_DIR.tree; export MUSTER_ORIGIN_PLAIN_HTTP="*"; ` +
 		binary + " mount " + s.ref + " $D >&2; wc -c <$D/data; " + binary + " umount $D'"
 	s.oneCopy("muster mount", s.job(mount, slices.Repeat([]string{"8388608"}, 4)...), size)

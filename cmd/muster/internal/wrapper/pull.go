@@ -12,11 +12,9 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
+	"time"
 
 	"github.com/muster-hpc/muster/agent/origin"
-	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
-	"github.com/muster-hpc/muster/cmd/muster/internal/open/jobswarm"
-	"github.com/muster-hpc/muster/internal/errtext"
 	"github.com/muster-hpc/muster/internal/hostpath"
 )
 
@@ -35,11 +33,12 @@ var formatOptions = map[string][]string{
 	},
 }
 
+var errOutputExists = errors.New("file already exists")
+
 // pull writes the SIF in place of the real program.
 func (c *call) pull(ctx context.Context) error {
 	file, err := c.outputFile()
 	if err != nil {
-		c.tellUnchanged(err)
 		return err
 	}
 	s := c.newSource(c.ImageArg())
@@ -64,15 +63,6 @@ func (c *call) pull(ctx context.Context) error {
 	return errPulled
 }
 
-// tellUnchanged warns a step of several nodes, or an array, that Apptainer pulls for each task.
-func (c *call) tellUnchanged(cause error) {
-	hasOtherTasks := launch.IsParallel() || jobswarm.HasSiblings()
-	if hasOtherTasks && c.opener.Config.Run.Share && !errors.Is(cause, fs.ErrExist) {
-		c.tellFallback(c.ImageArg(), fmt.Sprintf("each task may download %s, because muster leaves this command to the real program (%s); "+
-			"pull a SIF once, and use that file instead", c.ImageArg(), errtext.Cause(cause.Error())))
-	}
-}
-
 // lookUpForPull gives up early if this node has no route to the registry, and a seed may have one.
 func (c *call) lookUpForPull(ctx context.Context) (source, error) {
 	if c.opener.HasSeeds() {
@@ -92,6 +82,8 @@ func (c *call) copyFromCache(ctx context.Context, s source, file string) error {
 	if err != nil {
 		return err
 	}
+	began := time.Now()
+	defer func() { c.waited.Copy = time.Since(began) }()
 	from, err := os.Open(cached)
 	if err != nil {
 		return err
@@ -129,7 +121,7 @@ func (o options) outputFile() (string, error) {
 	if errors.Is(err, fs.ErrNotExist) || err == nil && info.Mode().IsRegular() && o.isSet("force") {
 		return file, nil
 	}
-	return "", fmt.Errorf("%s: %w", file, fs.ErrExist)
+	return "", fmt.Errorf("%s: %w", file, errOutputExists)
 }
 
 // DefaultFileName is the name that "pull" gives to an image.

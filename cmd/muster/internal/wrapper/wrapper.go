@@ -92,6 +92,7 @@ func wrap(link string, args []string, version string) int {
 			return refuse(err)
 		}
 		explain("running %s unchanged: %v", program, err)
+		c.tellUnchanged(err)
 	}
 	args, err := c.approveUnchanged(context.Background(), args)
 	if err != nil {
@@ -209,9 +210,6 @@ func (c *call) configure(ctx context.Context) error {
 		return err
 	}
 	if err := c.checkSource(); err != nil {
-		if configErr := c.loadConfig(); configErr == nil && isRemote(c.ImageArg()) {
-			c.tellUnchanged(err)
-		}
 		return err
 	}
 	if isRemote(c.ImageArg()) {
