@@ -133,7 +133,7 @@ func (j *Job) isReady() bool { return j.Progress.Done() || j.awaitsOwner.Load() 
 // image, or the job's own nodes decide how long to wait.
 func (j *Job) retriesDownload() bool {
 	// A later step may wait for more of an image from which the job's tasks are already running.
-	runsTasks := j.Progress.WasReady() && j.inUse() && j.swarm.Tasks.busy()
+	runsTasks := j.Progress.WasReady() && j.inUse() && j.swarm.Tasks.Running(j.Request().Job)
 	return j.traits().Delegated || j.isReady() || runsTasks
 }
 
