@@ -93,13 +93,14 @@ func (r *Referee) Review(v View, feeds []*Feed) []string {
 	if r.parents > 1 { // parents that share this node's link all send slowly
 		reference = min(reference, r.bestPace)
 	}
-	hasIdleLink := outpaceFactor*float64(v.Received-r.received) < reference*elapsed.Seconds() // or the parent would only share a full one
+	// An only parent may be slow because it shares a full link. With several, the reference has allowed for that.
+	mayShareLink := r.parents == 1 && outpaceFactor*float64(v.Received-r.received) >= reference*elapsed.Seconds()
 	r.received = v.Received
 	why := make([]string, len(feeds))
 	for i, f := range feeds {
 		acceptable := max(othersFactor*others, leaveFactor*f.remaining()/nextRate) + leaveGain.Seconds()
 		isExcused := v.Starved || v.Background
-		if usesRegistry && hasIdleLink && f.isOutpacedBy(reference) {
+		if usesRegistry && !mayShareLink && f.isOutpacedBy(reference) {
 			acceptable, isExcused = leaveFactor*f.remaining()/v.RegistryRate+leaveGain.Seconds(), v.Starved
 		}
 		f.accrue(isExcused, elapsed, f.needs()/acceptable)

@@ -274,7 +274,10 @@ func TestRegistryIsTheComparisonWhereNoParentIs(t *testing.T) {
 				}
 			}
 			v := c.view
-			v.Now, v.Received = time.Unix(0, 0).Add(at), feeds[0].Got+int64(float64(c.view.Received)*at.Seconds())
+			v.Now, v.Received = time.Unix(0, 0).Add(at), int64(float64(c.view.Received)*at.Seconds())
+			for _, f := range feeds {
+				v.Received += f.Got
+			}
 			left = r.Review(v, feeds)[0] != ""
 		}
 		if left != c.want {
