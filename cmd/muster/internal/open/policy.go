@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"time"
 
 	"golang.org/x/sys/unix"
 
@@ -45,7 +46,7 @@ func (p Opener) approveOnce(ctx context.Context, job string, q sitepolicy.Questi
 	if q.Digest == "" { // the job may replace a file or a directory
 		subject += identityOf(q.Name)
 	}
-	reason := jobswarm.Once(ctx, job, subject, sitepolicy.Timeout, ask)
+	reason := jobswarm.Once(ctx, job, subject, sitepolicy.Timeout+5*time.Second, ask) // outlast the task that asks
 	return q.Verdict(ctx, reason)
 }
 

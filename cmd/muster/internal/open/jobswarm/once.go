@@ -21,38 +21,44 @@ func Once(ctx context.Context, job, subject string, patience time.Duration, ask 
 	}
 	const prefix = "answer: " // a link cannot be empty
 	result := claim + "-answer"
+	waiting, cancel := context.WithTimeout(ctx, patience)
+	defer cancel()
 	err = createLink(claim, "asked")
-	if errors.Is(err, fs.ErrExist) {
-		answer, found := strings.CutPrefix(awaitLink(ctx, claim, result, patience), prefix)
-		if found || ctx.Err() != nil { // the claim is another task's, and must stay
+	for errors.Is(err, fs.ErrExist) && waiting.Err() == nil {
+		answer, found := strings.CutPrefix(awaitLink(waiting, claim, result), prefix)
+		if found {
 			return answer
 		}
+		err = createLink(claim, "asked") // one of the waiting tasks takes over a withdrawn claim
 	}
-	answer := ask()
-	if ctx.Err() != nil {
+	hasClaim := err == nil
+	var answer string
+	if ctx.Err() == nil {
+		answer = ask()
+	}
+	switch {
+	case ctx.Err() == nil:
+		_ = createLink(result, prefix+answer)
+	case hasClaim:
 		_ = os.Remove(claim)
-		return answer
 	}
-	_ = createLink(result, prefix+answer)
 	return answer
 }
 
-// awaitLink returns the text of a link, or "" if it does not appear in time or the claim is withdrawn.
-func awaitLink(ctx context.Context, claim, link string, patience time.Duration) string {
-	ctx, cancel := context.WithTimeout(ctx, patience)
-	defer cancel()
+// awaitLink returns the text of a link, or "" once ctx has ended or the claim is withdrawn.
+func awaitLink(ctx context.Context, claim, link string) string {
 	for wait := 20 * time.Millisecond; ctx.Err() == nil; wait = min(wait*3/2, time.Second) {
-		dir, err := os.Open(filepath.Dir(link)) // makes NFS forget that the link was missing
-		if err != nil {
-			return ""
+		if dir, err := os.Open(filepath.Dir(link)); err == nil { // makes NFS forget that the link was missing
+			_ = dir.Close()
 		}
-		_ = dir.Close()
 		text, err := os.Readlink(link)
-		_, withdrawn := os.Lstat(claim)
-		if err == nil || withdrawn != nil {
+		if err == nil {
 			return text
 		}
 		_ = await.Sleep(ctx, wait)
+		if _, err := os.Lstat(claim); err != nil {
+			break
+		}
 	}
 	return ""
 }

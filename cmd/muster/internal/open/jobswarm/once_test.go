@@ -2,7 +2,10 @@ package jobswarm
 
 import (
 	"context"
+	"sync"
+	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 )
 
@@ -27,4 +30,34 @@ func TestCanceledQuestionIsAskedAgain(t *testing.T) {
 	if answer := Once(t.Context(), "slurm-7", "image", time.Minute, func() string { return "not signed" }); answer != "not signed" {
 		t.Errorf("the second task got %q", answer)
 	}
+}
+
+func TestOneWaitingTaskTakesOverACanceledQuestion(t *testing.T) {
+	t.Setenv("XDG_STATE_HOME", t.TempDir())
+	synctest.Test(t, func(t *testing.T) {
+		var asked atomic.Int64
+		var tasks sync.WaitGroup
+		first, cancel := context.WithTimeout(t.Context(), 3*time.Second)
+		defer cancel()
+		tasks.Go(func() {
+			Once(first, "slurm-7", "image", time.Minute, func() string { <-first.Done(); return "killed" })
+		})
+		synctest.Wait()
+		for range 8 {
+			tasks.Go(func() {
+				answer := Once(t.Context(), "slurm-7", "image", time.Minute, func() string {
+					asked.Add(1)
+					time.Sleep(5 * time.Second)
+					return "not signed"
+				})
+				if answer != "not signed" {
+					t.Errorf("a task got %q", answer)
+				}
+			})
+		}
+		tasks.Wait()
+		if asked.Load() != 1 {
+			t.Errorf("%d tasks have asked", asked.Load())
+		}
+	})
 }
