@@ -38,17 +38,20 @@ func readDefinition(file string) string {
 	return string(text)
 }
 
-var definitionHeader = regexp.MustCompile(`(?im)^[ \t]*(bootstrap|from|registry|namespace)[ \t]*:[ \t]*([^#\n]*)`)
+var (
+	definitionHeader  = regexp.MustCompile(`(?im)^[ \t]*(bootstrap|from|registry|namespace)[ \t]*:[ \t]*([^#\n]*)`)
+	definitionSection = regexp.MustCompile(`(?m)^[ \t]*%`)
+	definitionStage   = regexp.MustCompile(`(?im)^bootstrap:`)
+)
 
 // baseImage returns the URI of the registry image from which a definition file with a single stage starts, or "".
 func baseImage(definition string) string {
+	if len(definitionStage.FindAllStringIndex(definition, 2)) > 1 {
+		return ""
+	}
 	header := map[string]string{}
-	for _, m := range definitionHeader.FindAllStringSubmatch(definition, -1) {
-		key := strings.ToLower(m[1])
-		if _, isRepeated := header[key]; isRepeated {
-			return ""
-		}
-		header[key] = strings.TrimSpace(m[2])
+	for _, m := range definitionHeader.FindAllStringSubmatch(definitionSection.Split(definition, 2)[0], -1) {
+		header[strings.ToLower(m[1])] = strings.TrimSpace(m[2])
 	}
 	parts := slices.DeleteFunc([]string{header["registry"], header["namespace"], header["from"]}, func(part string) bool { return part == "" })
 	name := strings.Join(parts, "/")

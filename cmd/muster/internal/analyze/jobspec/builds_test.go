@@ -8,13 +8,14 @@ import (
 )
 
 var definitions = map[string]string{
-	"Bootstrap: docker\nFrom: r.io/a:1\n%post\n  make\n":                        "docker://r.io/a:1",
-	"# Solver\nBootStrap:docker\nfrom: a  # the base\nRegistry: r.io\n":         "docker://r.io/a",
-	"Bootstrap: oras\nFrom: r.io/a:1\n":                                         "oras://r.io/a:1",
-	"Bootstrap: docker\nFrom: a\nStage: one\nBootstrap: docker\nFrom: b\n":      "",
-	"Bootstrap: docker\nFrom: a:{{ TAG }}\n":                                    "",
-	"Bootstrap: localimage\nFrom: a.sif\n":                                      "",
-	"Bootstrap: debootstrap\nOSVersion: stable\nMirrorURL: http://localhost/\n": "",
+	"Bootstrap: docker\nFrom: r.io/a:1\n%post\n  make\n":                            "docker://r.io/a:1",
+	"# Solver\nBootStrap:docker\nfrom: a  # the base\nRegistry: r.io\n":             "docker://r.io/a",
+	"Bootstrap: docker\nFrom: a\n%post\ncat >c.yaml <<E\nregistry: x\nfrom: y\nE\n": "docker://a",
+	"Bootstrap: oras\nFrom: r.io/a:1\n":                                             "oras://r.io/a:1",
+	"Bootstrap: docker\nFrom: a\nStage: one\nBootstrap: docker\nFrom: b\n":          "",
+	"Bootstrap: docker\nFrom: a:{{ TAG }}\n":                                        "",
+	"Bootstrap: localimage\nFrom: a.sif\n":                                          "",
+	"Bootstrap: debootstrap\nOSVersion: stable\nMirrorURL: http://localhost/\n":     "",
 }
 
 func TestBaseImage(t *testing.T) {
