@@ -41,8 +41,6 @@ func (s *start) fallback(img *image.Image) string {
 		return ""
 	case img.Fallback == "" && s.reason == oneNode:
 		return s.repeatedOnNodes(img)
-	case img.Fallback == "" && s.reason == hasAgent:
-		return jobswarm.RepeatedArchive(os.Getenv, s.ref.String())
 	}
 	return img.Fallback
 }

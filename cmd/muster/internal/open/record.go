@@ -145,8 +145,11 @@ func (p Opener) claimOnNode(subject string) bool {
 // RecordFallback adds a sentence to the report of a job that goes on without opening the image.
 func RecordFallback(name, sentence string) {
 	l := launch.Current()
-	if ref, err := parse(name); err == nil && l.Job != "" {
-		record := newSoloRecord(l, ref.String())
+	if ref, err := parse(name); err == nil { // muster does not know all of Apptainer's transports
+		name = ref.String()
+	}
+	if l.Job != "" {
+		record := newSoloRecord(l, name)
 		record.record.State.Fallback = sentence
 		record.endStart(control.StartWait{}, "")
 	}

@@ -167,9 +167,6 @@ func (c *call) startShared(ctx context.Context, file string) error {
 	if err != nil && apptainer.IsImageFile(file) {
 		return c.tellUnshared(file, errors.New("it is not a SIF with a single, unencrypted partition"), "make one with 'apptainer build', and keep overlays in separate files")
 	}
-	if err != nil && isSandbox(file) {
-		return c.tellUnshared(file, errors.New("it is a directory"), "make a SIF of it with 'apptainer build'")
-	}
 	if err != nil {
 		return err
 	}
@@ -200,11 +197,6 @@ func (c *call) tellUnshared(file string, cause error, remedy string) error {
 		c.tellFallback(file, fmt.Sprintf("each node reads %s by itself (%v); %s", file, cause, remedy))
 	}
 	return cause
-}
-
-func isSandbox(path string) bool {
-	info, err := os.Stat(path)
-	return err == nil && info.IsDir()
 }
 
 func versionOf(sif string) (string, error) {

@@ -78,6 +78,7 @@ func wrap(link string, args []string, version string) int {
 	}
 	c := &call{name: name, program: program, env: withPath(jobenv.Original(), pathWithoutLinks(path)), opener: open.Opener{Version: version}}
 	slog.SetDefault(slog.New(slog.DiscardHandler)) // standard error belongs to the real program
+	var whyUnchanged error
 	if os.Getenv(SwitchVariable) != "off" {
 		args = c.withSharedDirs(context.Background(), args)
 		err := c.accelerate(context.Background(), args)
@@ -92,11 +93,14 @@ func wrap(link string, args []string, version string) int {
 			return refuse(err)
 		}
 		explain("running %s unchanged: %v", program, err)
-		c.tellUnchanged(err)
+		whyUnchanged = err
 	}
 	args, err := c.approveUnchanged(context.Background(), args)
 	if err != nil {
 		return refuse(err)
+	}
+	if whyUnchanged != nil {
+		c.tellUnchanged(whyUnchanged)
 	}
 	fmt.Fprintf(os.Stderr, "%s: %v\n", name, c.execReal(args))
 	return exitCannotExecute

@@ -95,11 +95,24 @@ func (g group) repeatedDownloads() (sentences string) {
 			taken, size = taken+r.Bytes.Origin, max(size, r.Size)
 		}
 		if size > 0 && taken-size >= minExtra && float64(taken) >= noticeable*float64(size) {
-			sentences += fmt.Sprintf(" Together they read %.1f copies of %s from its source; to avoid that, stage it before the job.",
-				float64(taken)/float64(size), same[0].Image)
+			sentences += fmt.Sprintf(" Together they read %.1f copies of %s from its source; %s.",
+				float64(taken)/float64(size), same[0].Image, againstCopies(same[0].Image))
 		}
 	}
 	return sentences
+}
+
+// againstCopies is the remedy for several copies of an image with a canonical name.
+func againstCopies(image string) string {
+	isPath := strings.HasPrefix(image, "/")
+	isTar := isPath && strings.HasSuffix(image, ".tar")
+	switch {
+	case isTar || strings.Contains(image, "-archive:/"):
+		return "separate jobs do not share an archive, so convert it once with 'muster pull', and start the SIF"
+	case isPath:
+		return "to avoid that, have agents stage it before the job"
+	}
+	return "to avoid that, have agents stage it before the job, or pull it once and start the SIF"
 }
 
 // A summary introduces the reports of a job that has several.

@@ -3,9 +3,7 @@ package jobswarm
 import (
 	"context"
 	"os"
-	"strings"
 
-	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
 )
 
@@ -13,11 +11,7 @@ import (
 func InArray() bool { return ArrayJob(os.Getenv) != "" }
 
 // HasSiblings reports whether this process belongs to a Slurm job array with other tasks.
-func HasSiblings() bool { return hasSiblings(os.Getenv) }
-
-func hasSiblings(getenv func(string) string) bool {
-	return ArrayJob(getenv) != "" && getenv("SLURM_ARRAY_TASK_COUNT") != "1"
-}
+func HasSiblings() bool { return InArray() && os.Getenv("SLURM_ARRAY_TASK_COUNT") != "1" }
 
 // ArrayJob returns the name of a process's Slurm job array, or "". One of the array's tasks has the same name.
 func ArrayJob(getenv func(string) string) string {
@@ -25,18 +19,6 @@ func ArrayJob(getenv func(string) string) string {
 		return "slurm-" + id
 	}
 	return ""
-}
-
-// RepeatedArchive returns a sentence if image names an archive, and the process belongs to an array with other tasks. Otherwise it returns "".
-func RepeatedArchive(getenv func(string) string, image string) string {
-	ref, err := origin.ParseReference(image)
-	hasPrefix := ref.Archive != "" && !ref.IsLargeFiles()
-	isArchive := hasPrefix || strings.HasSuffix(ref.File, ".tar")
-	if err != nil || !hasSiblings(getenv) || !isArchive {
-		return ""
-	}
-	return "each node of the array reads the whole archive once, because jobs share only SIF and squashfs files; " +
-		"convert it with 'muster pull', and start the SIF"
 }
 
 // OnceInArray lets the first task of a Slurm job array call fetch, while the others wait for it as for a peer. They call fetch only

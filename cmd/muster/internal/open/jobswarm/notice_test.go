@@ -39,16 +39,3 @@ func TestArrayOfOneTaskRepeatsNothing(t *testing.T) {
 		}
 	}
 }
-
-func TestOnlyArraysAreToldOfArchives(t *testing.T) {
-	array := map[string]string{"SLURM_ARRAY_JOB_ID": "7", "SLURM_ARRAY_TASK_COUNT": "3"}
-	for image, isArchive := range map[string]bool{
-		"/images/app.tar": true, "oci-archive:/images/app": true, "/images/app.sif": false, "/images/sandbox": false, "localhost/app:1": false,
-	} {
-		inArray := RepeatedArchive(func(name string) string { return array[name] }, image)
-		alone := RepeatedArchive(func(string) string { return "" }, image)
-		if (inArray != "") != isArchive || alone != "" {
-			t.Errorf("%s: an array is told %q, and a single job %q", image, inArray, alone)
-		}
-	}
-}

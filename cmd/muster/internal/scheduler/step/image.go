@@ -221,7 +221,6 @@ func (r *Hooks) warn(s *step, image string, offline bool, fallback string) {
 	if offline {
 		r.plugin.say("image %s: %s", image, outage.Warning)
 	}
-	fallback = cmp.Or(fallback, jobswarm.RepeatedArchive(s.Getenv, image))
 	if fallback == "" {
 		return
 	}
