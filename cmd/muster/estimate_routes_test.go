@@ -30,6 +30,25 @@ func TestEstimateFollowsTheImage(t *testing.T) {
 	}
 }
 
+// The counts are the nodes on which Slurm runs each command after sbatch -N 100.
+func TestHostsResizeAScriptLikeSbatch(t *testing.T) {
+	file := t.TempDir() + "/job.sbatch"
+	for _, directive := range []string{"-N 1", "-N 4", "-N 4 -n 8", "-N 100", "-t 5"} {
+		for command, pulls := range map[string]float64{
+			"srun --container-image=$I x":                  100,
+			"srun -N $SLURM_NNODES --container-image=$I x": 100,
+			"srun -N1 -n1 --container-image=$I x":          1,
+			"srun -N2 --container-image=$I x":              2,
+			"apptainer exec docker://$I x":                 1,
+		} {
+			write(t, file, "#!/bin/sh\n#SBATCH "+directive+"\nI=127.0.0.1:1/app\n"+command)
+			if got := estimated(t, "--price 1 --hosts 100", file, "app=1GB").Outcome("registry"); got.Egress.Mid != pulls*1e9 {
+				t.Errorf("%s, %s: %g bytes, want %g pulls", directive, command, got.Egress.Mid, pulls)
+			}
+		}
+	}
+}
+
 func TestOnlyKubernetesHasARamp(t *testing.T) {
 	for file, want := range map[string]bool{"job.sbatch": false, "job-flux.json": false, "job-kubernetes.yaml": true} {
 		if got := estimated(t, "--price 1 1GB", inputs+file).Outcome("prestaged").Slowest.High; (got > 0) != want {

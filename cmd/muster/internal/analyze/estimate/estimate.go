@@ -99,6 +99,7 @@ type Request struct {
 	Names []string // of the first hosts, if --hosts is a list
 	Job   *jobspec.Job
 
+	sized    *jobspec.Job // Job on Hosts nodes, if its file can tell
 	options  Options
 	model    *costmodel.Model
 	instance costmodel.Instance
@@ -119,10 +120,11 @@ func NewRequest(args []string, o Options) (*Request, error) {
 	if strings.TrimSpace(o.Hosts) == "" {
 		job.AssumeNodes()
 	}
-	r.runTime, r.notes = job.TimeLimit, slices.Concat(job.Notes, r.notes)
 	if err := r.readHosts(job.Nodes); err != nil {
 		return nil, err
 	}
+	r.sized = job.Resized(r.Hosts)
+	r.runTime, r.notes = job.TimeLimit, slices.Concat(r.sized.Notes, r.notes)
 	if o.Time != "" {
 		d, err := units.ParseDuration(o.Time, 0)
 		if err != nil || d <= 0 {

@@ -14,7 +14,7 @@ func (r *Request) useOf(ref string) jobspec.Image {
 	if r.Job == nil {
 		return jobspec.Image{}
 	}
-	uses := r.Job.Uses()
+	uses := r.sized.Uses()
 	i := slices.IndexFunc(uses, func(i jobspec.Image) bool { return i.Ref == ref })
 	if i < 0 {
 		i = slices.Index(r.Refs, ref)
@@ -32,7 +32,7 @@ func (r *Request) useOf(ref string) jobspec.Image {
 // HostsOf returns the number of hosts that need an image.
 func (r *Request) HostsOf(ref string) int {
 	if nodes := r.useOf(ref).Nodes; nodes > 0 {
-		return (nodes*r.Hosts + r.Job.Nodes - 1) / r.Job.Nodes
+		return (nodes*r.Hosts + r.sized.Nodes - 1) / r.sized.Nodes
 	}
 	return r.Hosts
 }

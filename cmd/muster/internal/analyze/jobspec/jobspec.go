@@ -42,6 +42,8 @@ type Job struct {
 	usesShifter  bool
 	guessedNodes int // for AssumeNodes
 	guessReason  string
+	script       string // for Resized; empty if that does not apply
+	getenv       func(string) string
 }
 
 const (
@@ -95,6 +97,19 @@ func Read(file string) (*Job, error) {
 	return j, nil
 }
 
+// Resized returns the job that a script describes if it is submitted to another number of nodes, as with sbatch -N. It returns j
+// if the file is no script, or has several components.
+func (j *Job) Resized(nodes int) *Job {
+	if j.script == "" || nodes == j.Nodes {
+		return j
+	}
+	resized, err := parseFor(j.script, j.getenv, nodes)
+	if err != nil {
+		return j
+	}
+	return resized
+}
+
 // getenv is os.Getenv, except that PWD is right even if no shell has set it.
 func getenv(name string) string {
 	if name != "PWD" {
@@ -104,9 +119,12 @@ func getenv(name string) string {
 	return dir
 }
 
-func parse(text string, getenv func(string) string) (j *Job, err error) {
+func parse(text string, getenv func(string) string) (*Job, error) { return parseFor(text, getenv, 0) }
+
+// parseFor replaces a script's node count, unless nodes is 0.
+func parseFor(text string, getenv func(string) string, nodes int) (j *Job, err error) {
 	if isScript(text) {
-		j, err = parseScript(text, getenv)
+		j, err = parseScript(text, getenv, nodes)
 	} else {
 		j, err = parseDocuments(text)
 	}
@@ -206,9 +224,16 @@ func (j *Job) Refs() (refs []string, err error) {
 		refs = append(refs, i.Ref)
 	}
 	if len(refs) == 0 {
-		return nil, input.Errorf("%s: the %s names no container image%s", j.File, j.Kind, strings.Join(append([]string{""}, j.skipped...), "\n"))
+		return nil, input.Errorf("%s: the %s names no container image%s", j.File, j.Kind, j.whatWasSkipped())
 	}
 	return refs, nil
+}
+
+func (j *Job) whatWasSkipped() string {
+	if len(j.skipped) == 0 {
+		return ""
+	}
+	return ".\n" + strings.Join(j.skipped, "\n")
 }
 
 // IsFile reports whether a command-line argument is a job file and not an image.

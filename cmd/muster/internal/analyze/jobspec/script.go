@@ -7,6 +7,7 @@ import (
 	"maps"
 	"regexp"
 	"slices"
+	"strconv"
 	"strings"
 )
 
@@ -34,7 +35,7 @@ func header(text string) string {
 	return text[:size]
 }
 
-func parseScript(text string, getenv func(string) string) (*Job, error) {
+func parseScript(text string, getenv func(string) string, resizedTo int) (*Job, error) {
 	j := &Job{Kind: kindScript, usesShifter: forShifter.MatchString(text)}
 	components, err := j.directives(text)
 	if err != nil {
@@ -45,6 +46,13 @@ func parseScript(text string, getenv func(string) string) (*Job, error) {
 		return nil, err
 	}
 	maps.Copy(components[0], ofFlux)
+	if len(components) == 1 {
+		j.script, j.getenv = text, getenv
+	}
+	if resizedTo > 0 {
+		components[0]["nodes"] = strconv.Itoa(resizedTo)
+		delete(components[0], "ntasks") // they would grow with the job
+	}
 	counted := true
 	for _, o := range components {
 		nodes, _ := o.nodes() // validated line by line
