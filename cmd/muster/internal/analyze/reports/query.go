@@ -92,10 +92,9 @@ type recordedJob struct {
 	hosts  []control.HostRecords
 }
 
-// hasPartialStage reports whether a stage ran on only some of the job's nodes. If so, the job's remaining nodes may have run other
-// stages.
-func (j recordedJob) hasPartialStage() bool {
-	return slices.ContainsFunc(j.stages, func(s control.Record) bool { return len(s.Hosts) < len(j.nodes) })
+// mayHaveOtherStages reports whether a Slurm job may have run steps without this node, of which its agent knows nothing.
+func (j recordedJob) mayHaveOtherStages() bool {
+	return strings.HasPrefix(j.name, "slurm-") && len(j.nodes) != 1
 }
 
 // hasSilentNode reports whether a node did not answer. The controller may have copies of its records.
@@ -138,7 +137,7 @@ func (q Query) find(ctx context.Context, job string) ([]recordedJob, error) {
 		own, _ = q.findAt(ctx, q.Own, meanings)
 	}
 	cause := errors.New("this node has no running agent")
-	mayLackStages := err != nil || slices.ContainsFunc(staged, recordedJob.hasPartialStage) || slices.ContainsFunc(staged, recordedJob.hasSilentNode)
+	mayLackStages := err != nil || slices.ContainsFunc(staged, recordedJob.mayHaveOtherStages) || slices.ContainsFunc(staged, recordedJob.hasSilentNode)
 	if mayLackStages && q.controller() != nil {
 		var remote []recordedJob
 		remote, cause = q.findAt(ctx, q.controller(), meanings)

@@ -29,7 +29,8 @@ func TestFindsAllStagesOfAJob(t *testing.T) {
 		local, own, controller stagesOn
 		want                   string
 	}{
-		"one stage on all nodes":      {stagesOn{"a,b"}, nil, stagesOn{"not", "asked"}, "a,b"},
+		"one stage on all nodes":      {stagesOn{"a,b"}, nil, stagesOn{"a,b"}, "a,b"},
+		"also a step on another node": {stagesOn{"a,b"}, nil, stagesOn{"b", "a,b"}, "b a,b"},
 		"steps on different nodes":    {stagesOn{"a"}, nil, stagesOn{"a", "b"}, "a b"},
 		"the controller has none":     {stagesOn{"a"}, nil, nil, "a"},
 		"a step without the agents":   {stagesOn{"a,b"}, stagesOn{"b"}, nil, "a,b b"},
@@ -48,6 +49,19 @@ func TestFindsAllStagesOfAJob(t *testing.T) {
 		}
 		if err != nil || strings.Join(got, " ") != c.want {
 			t.Errorf("%s: got %v, %v; want %s", name, got, err, c.want)
+		}
+	}
+}
+
+func TestAsksTheControllerUnlessAJobHadOneNode(t *testing.T) {
+	for listing, want := range map[string]int{"7|7|a": 1, "7|7|a,b": 2, "": 2} {
+		q := Query{
+			Client: stagesOn{"a"}, Controller: func() Source { return stagesOn{"a", "b"} },
+			Slurm: func(context.Context, string, ...string) (string, error) { return listing, nil },
+		}
+		found, err := q.find(t.Context(), "7")
+		if err != nil || countStages(found) != want {
+			t.Errorf("Slurm lists %q: %+v, %v", listing, found, err)
 		}
 	}
 }
