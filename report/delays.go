@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/muster-hpc/muster/agent/control"
+	"github.com/muster-hpc/muster/internal/interval"
 )
 
 const (
@@ -135,12 +136,31 @@ func (e explainer) lateStart() []Delay {
 	waitedElsewhere := slices.ContainsFunc(e.witnesses(), func(v *visit) bool {
 		return v.State.Host == last.Host && strings.Contains(v.State.Fallback, failedAgent)
 	})
+	waitedElsewhere = waitedElsewhere || e.waitedInOtherStages(last) >= enough*last.Start
 	hasAsked := slices.ContainsFunc(e.run, func(v *visit) bool { return v.State.Host == last.Host && v.asked })
 	if isExplained || waitedElsewhere || !hasAsked || last.Start < max(slowStart, delayShare*e.r.Makespan) {
 		return nil
 	}
 	cause := fmt.Sprintf("node %s began later than the others, which does not count as waiting for the image", last.Host)
 	return []Delay{{"start", last.Start, cause, e.by.lateStart(), causeLateNode}}
+}
+
+// waitedInOtherStages returns the seconds by which a node began later because it was still waiting for the same image.
+func (e explainer) waitedInOtherStages(h Host) float64 {
+	from := instant(e.r.Began)
+	until := from + int64(h.Start*float64(time.Second))
+	var waits []span
+	for _, v := range e.ofImage {
+		if v.State.Host != h.Host || v.ID == e.longest.ID {
+			continue
+		}
+		for _, s := range v.own {
+			if s.Start < until && s.End > from {
+				waits = append(waits, span{Start: max(s.Start, from), End: min(s.End, until)})
+			}
+		}
+	}
+	return length(interval.Union(waits))
 }
 
 // earlierRun explains the longest wait before the job was requeued.
@@ -315,7 +335,12 @@ func (e explainer) resolving(seconds float64) Delay {
 			Cause: "the registry was slow to send the small layers that are needed to mount the image",
 		}
 	}
-	return Delay{Kind: CauseOrigin, Cause: "the registry was slow to resolve the image", Remedy: slowSourceRemedy(source)}
+	cause := "the registry was slow to resolve the image"
+	isLookup := func(p control.Phase) bool { return p.Name == control.PartResolve && p.End > p.Start }
+	if e.by.agentless || slices.ContainsFunc(measured(e.longest.Record).Spans, isLookup) { // only agents record failed requests
+		cause += ", or unavailable"
+	}
+	return Delay{Kind: CauseOrigin, Cause: cause, Remedy: slowSourceRemedy(source)}
 }
 
 func (e explainer) pullFirst() string {

@@ -58,6 +58,9 @@ func TestOnlyTheMeasuredCauseIsNamed(t *testing.T) {
 		change       func(*control.Record)
 	}{
 		{"other nodes", "registry", func(c *control.Record) { c.StartWait.Spans[0].Name = control.PartRendezvous }},
+		{"or unavailable", "index", func(c *control.Record) {
+			c.StartWait.Spans[0].Name, c.StartWait.Resolving = control.PartResolve, 10*second
+		}},
 		{"unexplained", "files", func(c *control.Record) { c.StartWait.Spans[0].Name = control.PartMount }},
 		{"CPUs", "files", func(c *control.Record) { c.StartWait.Spans[0].Name, c.Work.Busy = control.PartMount, 1 }},
 		{"registry was the bottleneck", "lookup", indexing},
@@ -67,6 +70,31 @@ func TestOnlyTheMeasuredCauseIsNamed(t *testing.T) {
 		d := onOneNode(t, 1, func(_ int, c *control.Record) { row.change(c) })[0].Delays
 		if len(d) != 1 || !strings.Contains(d[0].Cause, row.cause) || strings.Contains(d[0].Cause+d[0].Remedy, row.never) {
 			t.Errorf("want %q and not %q: %+v", row.cause, row.never, d)
+		}
+	}
+}
+
+// The second of two nodes joins a stage after 9 s.
+func TestNodeThatStillWaitedForTheImageIsNotLate(t *testing.T) {
+	for _, wasWaiting := range []bool{false, true} {
+		stage, hosts := stageOf(2)
+		stages := []control.Record{stage}
+		first, late := &hosts[0].Records[0], &hosts[1].Records[0]
+		first.Image, late.Image, late.Began = stage.Image, stage.Image, first.Began.Add(9*second)
+		first.StartWait = &control.StartWait{Spans: []control.Phase{{End: 10 * second}}}
+		late.StartWait = &control.StartWait{Spans: []control.Phase{{End: second}}}
+		if wasWaiting {
+			earlier := *late
+			earlier.ID, earlier.Hosts, earlier.Began = "job/earlier", stage.Hosts[1:], first.Began
+			earlier.StartWait = &control.StartWait{Spans: []control.Phase{{End: 9 * second}}}
+			stages, hosts[1].Records = append(stages, earlier), append(hosts[1].Records, earlier)
+		}
+		all, err := report.OfJob(stages, hosts, 0)
+		if err != nil {
+			t.Fatal(err)
+		}
+		if isBlamed := strings.Contains(fmt.Sprint(all[0].Delays), "began later"); isBlamed == wasWaiting {
+			t.Errorf("still waiting: %v: %+v", wasWaiting, all[0].Delays)
 		}
 	}
 }
