@@ -41,12 +41,18 @@ func (s *start) fallback(img *image.Image) string {
 		return ""
 	case img.Fallback == "" && s.reason == oneNode:
 		return s.repeatedOnNodes(img)
+	case img.Fallback == "" && s.downloadsWithTasks:
+		sentence = s.repeatedOnNodes(img)
+		if sentence != "" { // the swarm's records lack it
+			RecordFallback(s.name, sentence)
+		}
+		return sentence
 	}
 	return img.Fallback
 }
 
-// repeatedOnNodes returns a sentence for the second node without an agent that downloads an image for a job array, or for a job's
-// single-node steps, and otherwise "".
+// repeatedOnNodes returns a sentence for the second launch that downloads an image for a job or an array, on other nodes without
+// agents. Otherwise it returns "".
 func (s *start) repeatedOnNodes(img *image.Image) string {
 	if !mayRunOnOtherNodes() || s.ref.IsLocal() || s.nodesShareLayers() || !s.needsSource(img) {
 		return ""
@@ -54,7 +60,7 @@ func (s *start) repeatedOnNodes(img *image.Image) string {
 	array := jobswarm.ArrayJob(os.Getenv)
 	subject := fmt.Sprintln("array", cmp.Or(array, s.launch.Job), img.Resolved.Digest)
 	isFirstOnNode := countStart(s.options.Store, subject) == 0
-	if !isFirstOnNode {
+	if !isFirstOnNode || !s.launch.IsFirstNode() {
 		return ""
 	}
 	var whole string
@@ -67,7 +73,11 @@ func (s *start) repeatedOnNodes(img *image.Image) string {
 	if !isToTell {
 		return ""
 	}
-	return "each node of the " + whole + " downloads " + s.name + " or the parts that it reads, because they have no agents or shared cache; " +
+	who := "each node of the " + whole
+	if len(s.launch.Nodes) > 0 {
+		who = "each step on other nodes of the " + whole
+	}
+	return who + " downloads " + s.name + " or the parts that it reads, because they have no agents or shared cache; " +
 		"to avoid that, pull it once, and start the SIF"
 }
 
@@ -118,7 +128,8 @@ func (s *start) whyNotShared() string {
 
 // needsSource reports whether an image that was opened directly takes data from its registry or its file.
 func (s *start) needsSource(img *image.Image) bool {
-	wasOnNode := img.Fetched().OriginBytes == 0 && hasLayers(s.options.Store, img.Resolved)
+	hasFetched := img.Fetched().OriginBytes > 0 || s.downloadsWithTasks // the node's member counts what it has fetched
+	wasOnNode := !hasFetched && hasLayers(s.options.Store, img.Resolved)
 	return !wasOnNode && !img.Offline && !s.IsInApptainersCache(img.Resolved)
 }
 

@@ -42,6 +42,8 @@ type start struct {
 	stepWait, imageWait marker           // see facts
 	lastAdvice          string           // the text of imageWait
 
+	downloadsWithTasks bool // the launch's nodes have met, and none of them had any of the image
+
 	reason     reason
 	agentErr   error
 	agentWait  time.Duration // until agentErr

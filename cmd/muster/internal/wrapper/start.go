@@ -170,7 +170,10 @@ func (c *call) startShared(ctx context.Context, file string) error {
 	if err != nil {
 		return err
 	}
-	const useRun = "'muster run' shares it"
+	useRun := "'muster run' shares it"
+	if !launch.IsParallel() && !c.opener.UsesAgent() {
+		useRun += " once the node has a running agent"
+	}
 	if err := c.checkMountable(); err != nil {
 		return c.tellUnshared(file, err, useRun)
 	}

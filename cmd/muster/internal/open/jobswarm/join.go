@@ -58,6 +58,8 @@ type Options struct {
 	// Background, if not nil, is true while the container does not wait for Join, because it starts from the cache.
 	Background *atomic.Bool
 	FromCaches *atomic.Int64 // see Recorder
+	// IsCold, if not nil, is set if none of the nodes has any of the image.
+	IsCold *atomic.Bool
 }
 
 // Join opens an image together with the launch's other nodes, which make the same call. Close the image before calling leave.
@@ -99,6 +101,9 @@ func Join(ctx context.Context, j Options, q control.StageRequest, o image.Option
 	if members.Slow && ref.IsLocal() {
 		return nil, nil, ErrSlowNetwork
 	}
+	if j.IsCold != nil {
+		j.IsCold.Store(len(members.Holders)+len(members.PartialHolders) == 0)
+	}
 	l.Nodes = nil
 	var peers []netip.AddrPort
 	for i, node := range j.Launch.Nodes {
@@ -124,8 +129,11 @@ func Join(ctx context.Context, j Options, q control.StageRequest, o image.Option
 	recorder.Records = func(time.Duration) []control.Record { return j.recordsOf(m, *fallback.Load()) }
 	o.OnReadWait = recorder.ReadWait
 	img, err := m.Open(opening, q, o)
-	if e, ok := errors.AsType[*control.Error](err); ok && e.Code == control.CodeUnreachable {
-		lifecycle.WaitBriefly(recorder.Save) // the job has waited through an outage
+	answer, isAnswer := errors.AsType[*control.Error](err)
+	waitedThroughOutage := isAnswer && answer.Code == control.CodeUnreachable
+	ranFromCache := err != nil && ctx.Err() != nil && j.isInBackground() // the other nodes' records name this one
+	if waitedThroughOutage || ranFromCache {
+		lifecycle.WaitBriefly(recorder.Save)
 	}
 	if err != nil {
 		return nil, nil, err
@@ -147,7 +155,9 @@ func (j Options) recordsOf(m *agent.Member, fallback string) []control.Record {
 	records := m.Records()
 	for i := range records {
 		if j.isInBackground() {
+			s := &records[i].State
 			records[i].StartWait = new(control.StartWait)
+			s.Phase, s.Ready, s.Error, s.Code = control.PhaseDone, cmp.Or(s.Ready, control.Mounted), "", 0 // the container has not needed the member
 		} else {
 			records[i].State.Fallback = cmp.Or(records[i].State.Fallback, fallback)
 		}
