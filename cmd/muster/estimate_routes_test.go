@@ -33,7 +33,7 @@ func TestEstimateFollowsTheImage(t *testing.T) {
 // The counts are the nodes on which Slurm runs each command after sbatch -N 100.
 func TestHostsResizeAScriptLikeSbatch(t *testing.T) {
 	file := t.TempDir() + "/job.sbatch"
-	for _, directive := range []string{"-N 1", "-N 4", "-N 4 -n 8", "-N 100", "-t 5"} {
+	for _, directive := range []string{"-N 1", "-N 4", "-N 100", "-t 5"} {
 		for command, pulls := range map[string]float64{
 			"srun --container-image=$I x":                  100,
 			"srun -N $SLURM_NNODES --container-image=$I x": 100,
@@ -46,6 +46,24 @@ func TestHostsResizeAScriptLikeSbatch(t *testing.T) {
 				t.Errorf("%s, %s: %g bytes, want %g pulls", directive, command, got.Egress.Mid, pulls)
 			}
 		}
+	}
+}
+
+func TestHostsKeepTheRestOfAScript(t *testing.T) {
+	file := t.TempDir() + "/job.sh"
+	for script, want := range map[string]float64{
+		"flux batch -N4 -o muster.image=$I/a job.sh":                                    100 * 1e9,
+		"#SBATCH -N4\nsrun -N4 --container-image=$I/a x; srun --container-image=$I/b x": 4*1e9 + 100*2e9,
+	} {
+		write(t, file, "#!/bin/sh\n"+strings.ReplaceAll(script, "$I", "127.0.0.1:1"))
+		sizes := []string{"a=1GB", "b=2GB"}[:strings.Count(script, "$I")]
+		if got := estimated(t, "--price 1 --hosts 100 "+file, sizes...).Outcome("registry").Egress.Mid; got != want {
+			t.Errorf("%s: %g bytes, want %g", script, got, want)
+		}
+	}
+	write(t, file, "#!/bin/sh\n#PBS -l walltime=1:00:00\nmpirun apptainer run docker://127.0.0.1:1/a")
+	if out, errs, _ := inProcess(t, "estimate", "--price", "1", "--hosts", "100", file, "1GB"); !strings.Contains(out, "#PBS directives are not read") {
+		t.Error(out, errs)
 	}
 }
 

@@ -14,7 +14,7 @@ func (r *Request) useOf(ref string) jobspec.Image {
 	if r.Job == nil {
 		return jobspec.Image{}
 	}
-	uses := r.sized.Uses()
+	uses := r.Job.Uses()
 	i := slices.IndexFunc(uses, func(i jobspec.Image) bool { return i.Ref == ref })
 	if i < 0 {
 		i = slices.Index(r.Refs, ref)
@@ -22,7 +22,10 @@ func (r *Request) useOf(ref string) jobspec.Image {
 	if i < 0 || i >= len(uses) {
 		return jobspec.Image{}
 	}
-	use := uses[i]
+	use, sized := uses[i], r.sized.Uses()
+	if k := slices.IndexFunc(sized, func(i jobspec.Image) bool { return i.Ref == use.Ref }); k >= 0 {
+		use = sized[k]
+	}
 	if use.Ref != ref && len(r.Refs) < len(uses) { // It stands for several images, which may be on different nodes.
 		use.Nodes = 0
 	}

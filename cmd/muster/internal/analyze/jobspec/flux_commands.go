@@ -154,5 +154,6 @@ func (r *scriptReader) adoptInstance() {
 	}
 	limit, _ := r.instances[0].timeLimit() // Ignore the time limit if it depends on a variable whose value is unknown.
 	r.job.Nodes, r.job.TimeLimit = nodes, cmp.Or(r.job.TimeLimit, limit.Seconds())
+	r.job.script = "" // the command would keep its own count
 	r.job.note("The node count is that of the script's 'flux batch' or 'flux alloc' command.")
 }

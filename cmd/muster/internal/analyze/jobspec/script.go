@@ -49,9 +49,12 @@ func parseScript(text string, getenv func(string) string, resizedTo int) (*Job, 
 	if len(components) == 1 {
 		j.script, j.getenv = text, getenv
 	}
+	ownNodes, _ := components[0].nodes()
+	if m := otherDirective.FindStringSubmatch(text); m != nil && ownNodes == 0 {
+		j.note("#" + m[1] + " directives are not read; give --hosts and --time.")
+	}
 	if resizedTo > 0 {
 		components[0]["nodes"] = strconv.Itoa(resizedTo)
-		delete(components[0], "ntasks") // they would grow with the job
 	}
 	counted := true
 	for _, o := range components {
@@ -72,9 +75,6 @@ func parseScript(text string, getenv func(string) string, resizedTo int) (*Job, 
 		hasDirectives := strings.Contains("\n"+header(text), "\n#SBATCH") || ofFlux["ntasks"] != ""
 		if len(components) == 1 && hasDirectives {
 			j.guessedNodes, j.guessReason = components[0].guessNodes()
-		}
-		if m := otherDirective.FindStringSubmatch(text); m != nil {
-			j.note("#" + m[1] + " directives are not read; give --hosts and --time.")
 		}
 	}
 	j.placeScriptsContainer(text[len(header(text)):])
