@@ -139,11 +139,7 @@ func (q Query) find(ctx context.Context, job string) ([]recordedJob, error) {
 	cause := errors.New("this node has no running agent")
 	mayLackStages := err != nil || slices.ContainsFunc(staged, recordedJob.mayHaveOtherStages) || slices.ContainsFunc(staged, recordedJob.hasSilentNode)
 	if mayLackStages && q.controller() != nil {
-		var remote []recordedJob
-		remote, cause = q.findAt(ctx, q.controller(), meanings)
-		if countStages(remote) >= countStages(staged) {
-			staged = remote
-		}
+		staged, cause = q.askController(ctx, meanings, staged, err == nil)
 	}
 	switch {
 	case len(staged)+len(own) > 0:
@@ -160,6 +156,27 @@ func (q Query) find(ctx context.Context, job string) ([]recordedJob, error) {
 			"if the cluster has agents, run this on one of the job's nodes or on the controller", job, cause)
 	}
 	return nil, err
+}
+
+// controllerTimeout bounds the wait for more records, if this node has a job's.
+const controllerTimeout = 30 * time.Second
+
+// askController returns the controller's records if they add to the local ones, and otherwise those. The error is the controller's.
+func (q Query) askController(ctx context.Context, meanings [][]stagedJob, local []recordedJob, hasAllJobs bool) ([]recordedJob, error) {
+	if hasAllJobs {
+		var cancel context.CancelFunc
+		ctx, cancel = context.WithTimeout(ctx, controllerTimeout)
+		defer cancel()
+	}
+	remote, err := q.findAt(ctx, q.controller(), meanings)
+	if hasAllJobs && errors.Is(err, context.DeadlineExceeded) && q.Notes != nil {
+		fmt.Fprintln(q.Notes, "muster: the controller has not answered, so steps that ran without this node may be missing")
+	}
+	mayHaveCopies := countStages(remote) == countStages(local) && slices.ContainsFunc(local, recordedJob.hasSilentNode)
+	if countStages(remote) > countStages(local) || mayHaveCopies {
+		return remote, err
+	}
+	return local, err
 }
 
 // findAt returns the jobs of the first meaning that has any, and an error unless it found all of them.

@@ -104,7 +104,7 @@ func (g group) repeatedDownloads() (sentences string) {
 
 // againstCopies is the remedy for several copies of an image with a canonical name.
 func againstCopies(image string) string {
-	isPath := strings.HasPrefix(image, "/")
+	isPath := strings.HasPrefix(image, "/") || strings.HasPrefix(image, "large-files:")
 	isTar := isPath && strings.HasSuffix(image, ".tar")
 	switch {
 	case isTar || strings.Contains(image, "-archive:/"):
