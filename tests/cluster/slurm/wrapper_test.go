@@ -149,9 +149,9 @@ func TestApptainerJobWithoutInstallation(t *testing.T) {
 	}
 	s.job(`srun --ntasks-per-node=1 -n4 sh -c 'singularity pull $SLURM_PROCID.sif docker://`+s.ref+`' 2>&1 | grep -c 'each task that pulls'`, "1")
 	s.job(`srun --ntasks-per-node=1 -n4 singularity pull oras://`+s.ref+` 2>&1 | grep -c 'each task may download'`, "1")
-	halves := `export MUSTER_ORIGIN_PLAIN_HTTP='*'; for nodes in '-N2 -n2' '%s'; do srun --ntasks-per-node=1 $nodes ` + binary + ` run ` + s.ref +
-		` /bin/sh -c :; done 2>&1 | grep -c 'each step on other nodes' || :`
-	s.job(fmt.Sprintf(halves, "-N2 -n2 --relative=2"), "1")
+	halves := `export MUSTER_ORIGIN_PLAIN_HTTP='*'; for nodes in '-N2 -n2 --relative=2' '%s'; do srun --ntasks-per-node=1 $nodes ` + binary + ` run ` + s.ref +
+		` /bin/sh -c true; done 2>&1 | grep -c 'each step on other nodes' || :`
+	s.job(fmt.Sprintf(halves, "-N2 -n2"), "1")
 	s.job(fmt.Sprintf(halves, "-N4 -n4"), "0")
 	mount := `srun --ntasks-per-node=1 -n4 sh -c 'D=$MUSTER_STORE_DIR.tree; export MUSTER_ORIGIN_PLAIN_HTTP="*"; ` +
 		binary + " mount " + s.ref + " $D >&2; wc -c <$D/data; " + binary + " umount $D'"

@@ -54,7 +54,7 @@ func (s *start) fallback(img *image.Image) string {
 // repeatedOnNodes returns a sentence for the second launch that downloads an image for a job or an array, on other nodes without
 // agents. Otherwise it returns "".
 func (s *start) repeatedOnNodes(img *image.Image) string {
-	if !mayRunOnOtherNodes() || s.ref.IsLocal() || s.nodesShareLayers() || !s.needsSource(img) {
+	if !s.mayRunOnOtherNodes() || s.ref.IsLocal() || s.nodesShareLayers() || !s.needsSource(img) {
 		return ""
 	}
 	array := jobswarm.ArrayJob(os.Getenv)
@@ -81,10 +81,10 @@ func (s *start) repeatedOnNodes(img *image.Image) string {
 		"to avoid that, pull it once, and start the SIF"
 }
 
-// mayRunOnOtherNodes reports whether the job or array of a single-node launch may have tasks elsewhere.
-func mayRunOnOtherNodes() bool {
+// mayRunOnOtherNodes reports whether the job or array may have tasks outside this launch's nodes.
+func (s *start) mayRunOnOtherNodes() bool {
 	nodes, _ := strconv.Atoi(os.Getenv("SLURM_JOB_NUM_NODES"))
-	return nodes > 1 || jobswarm.InArray() || launch.Environment(os.Environ()).InnerFluxJob() != ""
+	return nodes > max(1, len(s.launch.Nodes)) || jobswarm.InArray() || launch.Environment(os.Environ()).InnerFluxJob() != ""
 }
 
 // nodesShareLayers reports whether the layers go to a cache of Apptainer's that other nodes can read.
@@ -135,7 +135,7 @@ func (s *start) needsSource(img *image.Image) bool {
 
 // repeatedPull returns a sentence if another task of a step or an array without agents has downloaded the same image for a file, and otherwise "".
 func (s *start) repeatedPull(img *image.Image) string {
-	hasOtherTasks := len(s.launch.Nodes) > 0 || mayRunOnOtherNodes()
+	hasOtherTasks := len(s.launch.Nodes) > 0 || s.mayRunOnOtherNodes()
 	couldShare := s.Config.Run.Share && hasOtherTasks && !s.ref.IsLocal()
 	if !couldShare || !s.Pulls || s.hasAgent() || !s.needsSource(img) {
 		return ""

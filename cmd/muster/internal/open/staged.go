@@ -42,7 +42,7 @@ type start struct {
 	stepWait, imageWait marker           // see facts
 	lastAdvice          string           // the text of imageWait
 
-	downloadsWithTasks bool // the launch's nodes have met, and none of them had any of the image
+	downloadsWithTasks bool // see jobswarm.Options.Downloads
 
 	reason     reason
 	agentErr   error

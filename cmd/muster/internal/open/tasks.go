@@ -55,9 +55,9 @@ func (s *start) fromTasks(ctx context.Context, way route) (*image.Image, func(),
 	}
 	if way == withTasks {
 		began := time.Now()
-		j.IsCold = new(atomic.Bool)
+		j.Downloads = new(atomic.Bool)
 		img, leave, err := join(ctx, o)
-		s.downloadsWithTasks = err == nil && j.IsCold.Load()
+		s.downloadsWithTasks = j.Downloads.Load()
 		heldUp := s.earlierStarts > 0 && time.Since(began) >= SlowStart
 		s.stepWait.set(heldUp || errors.Is(err, jobswarm.ErrNoPeers))
 		return img, leave, err

@@ -58,8 +58,8 @@ type Options struct {
 	// Background, if not nil, is true while the container does not wait for Join, because it starts from the cache.
 	Background *atomic.Bool
 	FromCaches *atomic.Int64 // see Recorder
-	// IsCold, if not nil, is set if none of the nodes has any of the image.
-	IsCold *atomic.Bool
+	// Downloads, if not nil, is set if no node has offered the image, and this one has had to fetch some of it.
+	Downloads *atomic.Bool
 }
 
 // Join opens an image together with the launch's other nodes, which make the same call. Close the image before calling leave.
@@ -101,9 +101,6 @@ func Join(ctx context.Context, j Options, q control.StageRequest, o image.Option
 	if members.Slow && ref.IsLocal() {
 		return nil, nil, ErrSlowNetwork
 	}
-	if j.IsCold != nil {
-		j.IsCold.Store(len(members.Holders)+len(members.PartialHolders) == 0)
-	}
 	l.Nodes = nil
 	var peers []netip.AddrPort
 	for i, node := range j.Launch.Nodes {
@@ -132,6 +129,9 @@ func Join(ctx context.Context, j Options, q control.StageRequest, o image.Option
 	answer, isAnswer := errors.AsType[*control.Error](err)
 	waitedThroughOutage := isAnswer && answer.Code == control.CodeUnreachable
 	ranFromCache := err != nil && ctx.Err() != nil && j.isInBackground() // the other nodes' records name this one
+	if ranFromCache {
+		recorder.Records = func(time.Duration) []control.Record { return asMounted(j.recordsOf(m, "")) }
+	}
 	if waitedThroughOutage || ranFromCache {
 		lifecycle.WaitBriefly(recorder.Save)
 	}
@@ -139,6 +139,9 @@ func Join(ctx context.Context, j Options, q control.StageRequest, o image.Option
 		return nil, nil, err
 	}
 	img.Fallback = cmp.Or(img.Fallback, *fallback.Load())
+	if j.Downloads != nil && len(members.Holders)+len(members.PartialHolders) == 0 {
+		j.Downloads.Store(slices.ContainsFunc(m.Records(), lacksData))
+	}
 	var saving sync.WaitGroup
 	saving.Go(recorder.Save) // save now, because the scheduler may kill this process before the image is closed
 	return img, func() {
@@ -149,18 +152,28 @@ func Join(ctx context.Context, j Options, q control.StageRequest, o image.Option
 	}, nil
 }
 
+// lacksData reports whether a node's cache did not have all of an image.
+func lacksData(r control.Record) bool { return r.State.Bytes.Store < r.State.Total }
+
 func (j Options) isInBackground() bool { return j.Background != nil && j.Background.Load() }
 
 func (j Options) recordsOf(m *agent.Member, fallback string) []control.Record {
 	records := m.Records()
 	for i := range records {
 		if j.isInBackground() {
-			s := &records[i].State
 			records[i].StartWait = new(control.StartWait)
-			s.Phase, s.Ready, s.Error, s.Code = control.PhaseDone, cmp.Or(s.Ready, control.Mounted), "", 0 // the container has not needed the member
 		} else {
 			records[i].State.Fallback = cmp.Or(records[i].State.Fallback, fallback)
 		}
+	}
+	return records
+}
+
+// asMounted marks the records of a member whose container has run without it.
+func asMounted(records []control.Record) []control.Record {
+	for i := range records {
+		s := &records[i].State
+		s.Phase, s.Ready, s.Error, s.Code = control.PhaseDone, control.Mounted, "", 0
 	}
 	return records
 }
