@@ -27,20 +27,20 @@ func Inherit(d time.Duration) { inherited.Store(int64(d)) }
 
 const notePrefix = "muster: the credential helper took "
 
-// Note writes the time for InheritNoted, if a helper has run.
+// Note writes the time for Noted, if a helper has run.
 func Note(w io.Writer) {
 	if d := Elapsed(); d > 0 {
 		fmt.Fprintf(w, "%s%v\n", notePrefix, d)
 	}
 }
 
-// InheritNoted is Inherit for the output of a process that has looked up the credentials for this one.
-func InheritNoted(output string) {
+// Noted returns the time in the output of a process that has looked up credentials.
+func Noted(output string) time.Duration {
 	_, rest, _ := strings.Cut(output, notePrefix)
 	line, _, _ := strings.Cut(rest, "\n")
 	d, _ := time.ParseDuration(line) // without a note, no helper has run
-	Inherit(d)
+	return d
 }
 
-// Elapsed returns how long the command has waited for helpers.
+// Elapsed returns how long the command has waited for helpers. It means nothing in the agent, which runs hooks for many jobs.
 func Elapsed() time.Duration { return time.Duration(inherited.Load()) + running.Elapsed() }

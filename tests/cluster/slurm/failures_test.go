@@ -214,6 +214,16 @@ func (c *cluster) prologCredentials() {
 	if err != nil || !strings.Contains(text, "your credential helper was slow") {
 		c.t.Errorf("the report of a prolog that waited for a helper: %v: %s", err, text)
 	}
+
+	// The agents run the prologs of all users.
+	r, ref = c.ownImage("no-helper")
+	r.Inject(registry.Match{Kind: registry.Manifest}, 1, registry.Delay(3*time.Second))
+	id, out := c.submit(fmt.Sprintf("-N%d --image=%s", goodNodes, ref), "true")
+	c.finished(id, out)
+	text, err = c.Muster(c.Ctl, "report", id)
+	if err != nil || strings.Contains(text, "credential helper") {
+		c.t.Errorf("the report of a user without a helper: %v: %s", err, text)
+	}
 }
 
 func (c *cluster) outages() {

@@ -37,23 +37,27 @@ const (
 // Credentials returns the job user's credentials for the image's registry, or nil. environ is the job's environment,
 // or nil if it is unknown.
 func (l Lookup) Credentials(ctx context.Context, j jobhooks.Job, environ []string) map[string]string {
+	secret, _ := l.TimedCredentials(ctx, j, environ)
+	return secret
+}
+
+// TimedCredentials is Credentials, and also returns how long the user's credential helper ran.
+func (l Lookup) TimedCredentials(ctx context.Context, j jobhooks.Job, environ []string) (secret map[string]string, helper time.Duration) {
 	ctx, cancel := context.WithTimeout(ctx, credentialsTimeout)
 	defer cancel()
 	who, ok := account.Of(ctx, j.UID)
 	if !ok || !filepath.IsAbs(who.Home) {
-		return nil
+		return nil, 0
 	}
 	// Most users have no credentials, and starting a process is slow.
 	if environ == nil && !mayFindAny(ctx, j.UID, j.GID, origin.CredentialFiles(who.Home, j.UID)...) {
-		return nil
+		return nil, 0
 	}
-	var secret map[string]string
 	out, notes, err := l.hookAsUser(ctx, j, who, environ, "secret")
-	credhelper.InheritNoted(notes)
 	if err != nil || json.Unmarshal(out, &secret) != nil {
-		return nil
+		secret = nil
 	}
-	return secret
+	return secret, credhelper.Noted(notes)
 }
 
 // OwnerCredentials looks up a user's credentials as the job's prolog did. It returns nil unless the job is a scheduler's.

@@ -11,7 +11,6 @@ import (
 
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/cmd/muster/internal/scheduler/hook"
-	"github.com/muster-hpc/muster/internal/credhelper"
 	"github.com/muster-hpc/muster/jobhooks"
 	"github.com/muster-hpc/muster/lazyfs"
 )
@@ -27,6 +26,8 @@ type Stager struct {
 	// Step and Since tell reports which step is waiting, and since when. Without Since, it waits from the call of Stage.
 	Step  string
 	Since time.Time
+	// CredentialHelper is the part of that wait in which the user's helper ran.
+	CredentialHelper time.Duration
 }
 
 // StagerOf returns the Stager of a hook.
@@ -89,7 +90,7 @@ func (a Stager) request(ctx context.Context, j jobhooks.Job, secret map[string]s
 		Job: j.Stage(), Image: j.Image, Hosts: j.Hosts, Ready: j.Ready, UID: int64(j.UID), GID: int64(j.GID),
 		Here: true, Secret: secret, Revision: j.Revision, OwnFiles: a.SharedDir, Step: a.Step, Waited: time.Since(a.Since),
 	}
-	q.ForStep, q.CredentialHelper = a.ForStep, credhelper.Elapsed()
+	q.ForStep, q.CredentialHelper = a.ForStep, a.CredentialHelper
 	report, err := a.Client.Stage(ctx, q, func(e control.StageEvent) {
 		for _, h := range e.Hosts {
 			o.Mount, o.Ready, o.Offline, o.Fallback = h.Mount, h.Ready, h.Offline, h.Fallback

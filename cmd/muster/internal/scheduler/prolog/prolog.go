@@ -96,14 +96,14 @@ func (r *Hooks) stageInProlog(ctx context.Context, p prolog) jobhooks.Outcome {
 	ctx, stop := context.WithCancel(ctx)
 	defer stop()
 	lookup, cancel := context.WithTimeout(ctx, p.limit)
-	secret := r.lookup.Credentials(lookup, p.Job, nil)
+	secret, helper := r.lookup.TimedCredentials(lookup, p.Job, nil)
 	cancel()
 	late := time.AfterFunc(p.deadline, stop)
 	defer late.Stop()
 	fromRegistry, resolving := !job.IsImageFile(p.Image), false
 	cause := fmt.Sprintf("the registry has not resolved the image within %v", jobhooks.ResolveTimeout)
 	stager := r.stager
-	stager.Since = time.Now().Add(-r.Age())
+	stager.Since, stager.CredentialHelper = time.Now().Add(-r.Age()), helper
 	o := stager.Stage(ctx, p.Job, secret, p.limit-time.Since(began), func(h control.HostState) {
 		cause = cmp.Or(h.Retrying, cause)
 		was := resolving

@@ -14,6 +14,7 @@ import (
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/cmd/muster/internal/scheduler/job"
 	"github.com/muster-hpc/muster/cmd/muster/internal/scheduler/queue"
+	"github.com/muster-hpc/muster/internal/credhelper"
 	"github.com/muster-hpc/muster/jobhooks"
 	"github.com/muster-hpc/muster/jobhooks/slurm"
 )
@@ -141,6 +142,7 @@ func (r *Hooks) stage(ctx context.Context, s *step, j jobhooks.Job, isRecorded b
 		if err != nil && o.Code == 0 {
 			r.plugin.say("image %s: continuing without credentials: %v", j.Image, err)
 		}
+		stager.CredentialHelper = credhelper.Elapsed()
 		now := stager.Stage(ctx, j, secret, patience, progress.update)
 		if now.Late && now.Mount == "" && o.Code != 0 { // the last failure says more
 			return false
