@@ -157,7 +157,8 @@ func (r *scriptReader) command(at place, c command) {
 			o := options{}
 			words = o.read(words)
 			outer.flow = at.flow // parallel and xargs repeat the step
-			at = r.launch(r.step(outer, o), o)
+			at = r.step(outer, o)
+			at = r.launch(at, r.withoutImpliedNodes(o))
 			isProgram, launched = true, true
 			continue
 		case cmdline.IsProgram(word) && !strings.ContainsAny(word, " ="):

@@ -35,6 +35,8 @@ func parseFluxCommand(args []string) (c fluxCommand, submits bool) {
 
 // A submission is a job that runs while the script continues. Its nodes are therefore counted in addition to those of other jobs.
 type submission struct {
+	avoidsEarlier bool // It excludes nodes, which are taken to be those of earlier steps.
+
 	copies int
 	nodes  map[string]int // the number of nodes counted so far for each image
 	// outer is the submission that started this job's Flux instance, or nil. outerNodes is the number of nodes in that instance.

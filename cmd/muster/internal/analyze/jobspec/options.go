@@ -16,7 +16,7 @@ import (
 // options are the options of a directive or launcher, by long name.
 type options map[string]string
 
-var longNames = map[byte]string{'N': "nodes", 'n': "ntasks", 't': "time", 'w': "nodelist", 'a': "array", 'D': "chdir", 'c': "cpus-per-task", 'r': "relative"}
+var longNames = map[byte]string{'N': "nodes", 'n': "ntasks", 't': "time", 'w': "nodelist", 'a': "array", 'D': "chdir", 'c': "cpus-per-task", 'r': "relative", 'x': "exclude"}
 
 // unknownOption is the key of a variable without a known value that stands among the options.
 const unknownOption = "$"

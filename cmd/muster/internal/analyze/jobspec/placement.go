@@ -2,6 +2,7 @@ package jobspec
 
 import (
 	"cmp"
+	"maps"
 	"path"
 	"regexp"
 	"slices"
@@ -145,13 +146,17 @@ func (r *scriptReader) step(at place, o options) place {
 		}
 	}
 	selection := o["nodelist"] + o["relative"]
+	if o["exclude"] != "" {
+		selection += " without " + o["exclude"]
+	}
 	selectsOtherNodes := selection != "" && (!r.selections[selection] || strings.Contains(selection, unknown))
 	r.selections[selection] = true
 	if !at.background && !selectsOtherNodes {
 		return at
 	}
 	at.submission = &submission{copies: 1, nodes: map[string]int{}, outer: at.submission, outerNodes: jobNodes}
-	nodes, _ := o.nodes()
+	at.submission.avoidsEarlier = o["exclude"] != "" && !at.background
+	nodes, _ := r.withoutImpliedNodes(o).nodes()
 	switch {
 	case cmp.Or(nodes, at.nodes) >= r.job.Nodes:
 	case at.inLoop:
@@ -160,6 +165,18 @@ func (r *scriptReader) step(at place, o options) place {
 		at.assumption = "the step is assumed to have nodes of its own"
 	}
 	return at
+}
+
+// withoutImpliedNodes returns a step's options without those from which sbatch would derive a node count. Inside a job, srun takes the
+// job's count instead, as far as it has tasks.
+func (r *scriptReader) withoutImpliedNodes(o options) options {
+	if r.job.Nodes == 0 {
+		return o
+	}
+	o = maps.Clone(o)
+	delete(o, "ntasks-per-node")
+	delete(o, "nodelist")
+	return o
 }
 
 // assumedCPUs is the size of a node where a job asks only for tasks.

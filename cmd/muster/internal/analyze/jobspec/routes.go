@@ -209,6 +209,9 @@ func (r *scriptReader) count(at place, s source) *Image {
 	image.compressed = image.compressed || s.compressed
 	switch {
 	case at.submission != nil:
+		if at.submission.avoidsEarlier {
+			image.concurrent = max(image.concurrent, image.Nodes)
+		}
 		added := at.submission.add(s.ref, at.running())
 		image.concurrent += added
 		if at.background {
