@@ -62,7 +62,10 @@ func (c *call) startSIF(ctx context.Context, file string, lookup error) error {
 	if c.waited.Lookup >= open.SlowStart { // under the image's name, or reports would blame the file
 		c.recordWaited(lookup)
 	}
-	_ = c.startShared(ctx, file)
+	err := c.startShared(ctx, file)
+	if sitepolicy.IsRefusal(err) {
+		_ = c.tellRefusedPath(file)
+	}
 	return c.execReal(c.WithImage(file)) // with the URI, it would ask the registry again
 }
 
@@ -200,6 +203,11 @@ func (c *call) tellUnshared(file string, cause error, remedy string) error {
 		c.tellFallback(file, fmt.Sprintf("each node reads %s by itself (%v); %s", file, cause, remedy))
 	}
 	return cause
+}
+
+// tellRefusedPath is tellUnshared for the cached SIF of an image, which may run although the policy refuses its path.
+func (c *call) tellRefusedPath(file string) error {
+	return c.tellUnshared(file, errors.New("the site's policy does not allow sharing the file"), "'muster run' shares the image")
 }
 
 func versionOf(sif string) (string, error) {
