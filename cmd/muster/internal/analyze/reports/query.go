@@ -161,7 +161,7 @@ func (q Query) find(ctx context.Context, job string) ([]recordedJob, error) {
 // controllerTimeout bounds the wait for more records, if this node has a job's.
 const controllerTimeout = 30 * time.Second
 
-// askController returns the controller's records if they add to the local ones, and otherwise those. The error is the controller's.
+// askController returns the controller's records, or the local ones if they have more stages. The error is the controller's.
 func (q Query) askController(ctx context.Context, meanings [][]stagedJob, local []recordedJob, hasAllJobs bool) ([]recordedJob, error) {
 	if hasAllJobs {
 		var cancel context.CancelFunc
@@ -172,8 +172,7 @@ func (q Query) askController(ctx context.Context, meanings [][]stagedJob, local 
 	if hasAllJobs && errors.Is(err, context.DeadlineExceeded) && q.Notes != nil {
 		fmt.Fprintln(q.Notes, "muster: the controller has not answered, so steps that ran without this node may be missing")
 	}
-	mayHaveCopies := countStages(remote) == countStages(local) && slices.ContainsFunc(local, recordedJob.hasSilentNode)
-	if countStages(remote) > countStages(local) || mayHaveCopies {
+	if countStages(remote) >= countStages(local) { // it also has a stage's earlier runs, and copies of lost records
 		return remote, err
 	}
 	return local, err

@@ -31,6 +31,7 @@ func TestFindsAllStagesOfAJob(t *testing.T) {
 	}{
 		"one stage on all nodes":      {stagesOn{"a,b"}, nil, stagesOn{"a,b"}, "a,b"},
 		"also a step on another node": {stagesOn{"a,b"}, nil, stagesOn{"b", "a,b"}, "b a,b"},
+		"an earlier run elsewhere":    {stagesOn{"a,b"}, nil, stagesOn{"a,b,c"}, "a,b,c"},
 		"steps on different nodes":    {stagesOn{"a"}, nil, stagesOn{"a", "b"}, "a b"},
 		"the controller has none":     {stagesOn{"a"}, nil, nil, "a"},
 		"a step without the agents":   {stagesOn{"a,b"}, stagesOn{"b"}, nil, "a,b b"},
