@@ -146,7 +146,9 @@ func (r *scriptReader) step(at place, o options) place {
 		}
 	}
 	selection := o["nodelist"] + o["relative"]
-	if o["exclude"] != "" {
+	nodes, _ := r.withoutImpliedNodes(o).nodes()
+	avoidsEarlier := o["exclude"] != "" && nodes > 0 && nodes < r.job.Nodes && !at.inLoop // other steps just avoid a bad node
+	if avoidsEarlier {
 		selection += " without " + o["exclude"]
 	}
 	selectsOtherNodes := selection != "" && (!r.selections[selection] || strings.Contains(selection, unknown))
@@ -155,8 +157,7 @@ func (r *scriptReader) step(at place, o options) place {
 		return at
 	}
 	at.submission = &submission{copies: 1, nodes: map[string]int{}, outer: at.submission, outerNodes: jobNodes}
-	at.submission.avoidsEarlier = o["exclude"] != "" && !at.background
-	nodes, _ := r.withoutImpliedNodes(o).nodes()
+	at.submission.avoidsEarlier = avoidsEarlier && !at.background
 	switch {
 	case cmp.Or(nodes, at.nodes) >= r.job.Nodes:
 	case at.inLoop:
