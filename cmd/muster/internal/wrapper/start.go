@@ -207,7 +207,7 @@ func (c *call) tellUnshared(file string, cause error, remedy string) error {
 
 // tellRefusedPath is tellUnshared for the cached SIF of an image, which may run although the policy refuses its path.
 func (c *call) tellRefusedPath(file string) error {
-	return c.tellUnshared(file, errors.New("the site's policy does not allow sharing the file"), "'muster run' shares the image")
+	return c.tellUnshared(file, errors.New("the site's policy has not allowed sharing the file"), "'muster run' shares the image")
 }
 
 func versionOf(sif string) (string, error) {
