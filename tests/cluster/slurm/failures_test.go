@@ -431,6 +431,9 @@ func (c *cluster) noFUSE() {
 	c.fails(nil, "srun", "-pp9", "-wh9", "--image="+ref, "sh", "-c", which)
 	drained()
 	c.root(h, "umount /dev/fuse")
+	// If srun has ended the job before slurmd cancels it, slurmd reports the failed prolog every 15 s, which drains the node again.
+	c.root(h, "pid=$(cat "+h.Dir+"/slurmd.pid); kill -KILL $pid; while kill -0 $pid 2>/dev/null; do sleep 0.1; done")
+	c.must(c.StartNode(h))
 	c.admin("scontrol", "update", "NodeName=h9", "State=resume")
 }
 
