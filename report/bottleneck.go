@@ -1,0 +1,146 @@
+package report
+
+import (
+	"cmp"
+	"fmt"
+	"maps"
+	"slices"
+)
+
+// bottleneck returns what a transfer has measurably waited for.
+func (e explainer) bottleneck(seconds float64) (_ Delay, found bool) {
+	writer := slices.MaxFunc(e.run, func(a, b *visit) int { return cmp.Compare(a.Work.Write, b.Work.Write) })
+	behindLink := slowLink(e.r.Hosts, seconds)
+	fetcher, isFetcherSlow := slowSoleFetcher(e.r.Hosts, seconds)
+	allLinks, sender := areLinksSlow(e.r.Hosts, seconds), slowSender(e.r.Hosts, seconds)
+	switch paused := pausedAgent(e.r.Hosts, seconds); {
+	case paused != "":
+		return pausedAgentDelay(paused), true
+	case writer.Work.Write.Seconds() >= enough*seconds:
+		return Delay{Kind: CauseDisk, Cause: slowDiskCause(writer.State.Host), Remedy: remedies[CauseDisk]}, true
+	case sender != "":
+		return Delay{Kind: CauseLink, Cause: slowSenderCause(sender), Remedy: e.by.aboutNode(CauseLink, sender)}, true
+	case allLinks && middle(e.r.Hosts).busy < busyHost:
+		return slowLinks(e.r), true
+	case isFetcherSlow && fetcher.Work.Busy < busyHost:
+		return Delay{Kind: CauseLink, Cause: slowLinkCause(fetcher.Host), Remedy: e.by.aboutNode(CauseLink, fetcher.Host)}, true
+	case allLinks || isFetcherSlow: // the links or the CPUs, but not the origin
+	case e.waitedForOrigin(seconds, behindLink, func(v *visit) float64 { return measured(v.Record).Fetching.Seconds() }):
+		cause := "the " + originOf(e.r.Image) + " was the bottleneck" + fromOrigin(e.r)
+		if e.most(func(v *visit) float64 { return measured(v.Record).Downtime.Seconds() }) >= slowStart {
+			cause += "; some requests to it failed"
+		}
+		return Delay{Kind: CauseOrigin, Cause: cause, Remedy: e.slowOriginRemedy()}, true
+	case behindLink != "":
+		return Delay{Kind: CauseLink, Cause: slowLinkCause(behindLink), Remedy: e.by.aboutNode(CauseLink, behindLink)}, true
+	}
+	for _, s := range e.r.Slow {
+		if s.Host == e.longest.State.Host && s.Cause != CauseUnknown && s.More >= enough*seconds {
+			return Delay{Kind: s.Cause, Cause: fmt.Sprintf("node %s was slow (%s)", s.Host, s.Cause), Remedy: s.Remedy}, true
+		}
+	}
+	return Delay{}, false
+}
+
+// pausedAgent returns the node whose agent did not run for much of some seconds, or "".
+func pausedAgent(hosts []Host, seconds float64) string {
+	i := slices.IndexFunc(hosts, func(h Host) bool { return h.Work.Paused > 0 && h.Work.Paused.Seconds() >= enough*seconds })
+	if i < 0 {
+		return ""
+	}
+	return hosts[i].Host
+}
+
+func pausedAgentDelay(node string) Delay {
+	return Delay{Kind: causeAgent, Cause: "the agent of node " + node + " did not run for a while", Remedy: remedies[causeAgent]}
+}
+
+// slowLink returns the node whose own link explains some seconds, or "".
+func slowLink(hosts []Host, seconds float64) string {
+	if len(hosts) < 2 {
+		return ""
+	}
+	mid := middle(hosts)
+	slow := slices.DeleteFunc(slices.Clone(hosts), func(h Host) bool { return lostOnLink(h, mid) < enough*seconds })
+	// A peer's slow link would look the same to a node that has not asked the origin, but also to the other nodes.
+	isOnlyOne := len(slow) == 1 && len(hosts) > 2
+	for _, h := range slow {
+		if h.Bytes.Origin > 0 || isOnlyOne {
+			return h.Host
+		}
+	}
+	return ""
+}
+
+// areLinksSlow reports whether most nodes spent some seconds receiving what their peers had ready, at about the rate of the origin.
+// The origin then looks slow too, and there is no fast median to compare a link with.
+func areLinksSlow(hosts []Host, seconds float64) bool {
+	if len(hosts) < 2 {
+		return false
+	}
+	slow, origins := 0, middle(hosts).origins // of the seeds, which are few in a large job
+	for _, h := range hosts {
+		if receivesSlowly(h, origins, seconds) {
+			slow++
+		}
+	}
+	_, isFetcherSlow := slowSoleFetcher(hosts, seconds)
+	isOnlyLink := len(hosts) == 2 && slow == 1 && !isFetcherSlow // the other node may only send
+	return 2*slow > len(hosts) || isOnlyLink
+}
+
+// receivesSlowly reports whether a node spent some seconds receiving what its peers had ready, at about the given rate of the origin.
+func receivesSlowly(h Host, originRate, seconds float64) bool {
+	w := workOf(h)
+	hasLikeRates := originRate <= faster*w.pace && w.pace <= faster*originRate
+	return hasLikeRates && w.pace > 0 && h.Work.Peer.Seconds() >= enough*seconds
+}
+
+// slowSoleFetcher returns the only node that has asked the origin if it has received data as slowly from its peers.
+func slowSoleFetcher(hosts []Host, seconds float64) (_ Host, found bool) {
+	fetchers := slices.DeleteFunc(slices.Clone(hosts), func(h Host) bool { return h.Bytes.Origin == 0 })
+	if len(hosts) < 2 || len(fetchers) != 1 || !receivesSlowly(fetchers[0], workOf(fetchers[0]).origins, seconds) {
+		return Host{}, false
+	}
+	return fetchers[0], true
+}
+
+// slowLinks explains a wait for which areLinksSlow holds. If one node has sent most of the data, its own link would explain it too.
+func slowLinks(r *Report) Delay {
+	sender := slices.MaxFunc(r.Hosts, func(a, b Host) int { return cmp.Compare(a.Bytes.Sent, b.Bytes.Sent) })
+	if sender.Bytes.Sent*3 > r.Bytes.Sent*2 {
+		return Delay{
+			Kind: CauseLink, Cause: "data was slow to get from node " + sender.Host + " to the other nodes",
+			Remedy: "ask the administrator to check the network link of node " + sender.Host + ", and then those of the job's other nodes",
+		}
+	}
+	return Delay{
+		Kind: CauseLink, Cause: "most nodes received data as slowly from each other as from the " + originOf(r.Image),
+		Remedy: "ask the administrator to check the network links of the job's nodes",
+	}
+}
+
+func slowDiskCause(node string) string { return "node " + node + " was slow to write to its disk" }
+
+func slowLinkCause(node string) string {
+	return "node " + node + " received data slowly from all sources"
+}
+
+// noticeable is the share of a delay from which a node's wait is evidence for its cause.
+const noticeable = 0.25
+
+// waitedForOrigin reports whether a node's wait for the origin explains some seconds. The median node must have waited noticeably too,
+// because one node's wait may be due to its own link. That of the node behindLink is known to be.
+func (e explainer) waitedForOrigin(seconds float64, behindLink string, waitOf func(*visit) float64) bool {
+	byNode := map[string]float64{}
+	for _, v := range e.witnesses() {
+		if wait := waitOf(v); wait > byNode[v.State.Host] && v.State.Host != behindLink {
+			byNode[v.State.Host] = wait
+		}
+	}
+	if len(byNode) == 0 {
+		return false
+	}
+	waits := slices.Sorted(maps.Values(byNode))
+	return slices.Max(waits) >= enough*seconds && waits[(len(waits)-1)/2] >= noticeable*seconds
+}
