@@ -159,6 +159,7 @@ func (r *Request) readArguments(args []string) (err error) {
 		}
 	}
 	if len(r.Refs) == 0 {
+		r.Job = r.Job.WithLastChoice()
 		r.Refs, err = r.Job.Refs()
 		if r.Job.InitImage != "" {
 			r.notes = append(r.notes, jobspec.InitImageSkipped)

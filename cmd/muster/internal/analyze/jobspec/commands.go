@@ -49,8 +49,8 @@ type mention struct {
 	ref  string
 }
 
-func newScriptReader(j *Job, components []options, getenv func(string) string) *scriptReader {
-	sh := newShell(getenv, components[0]["chdir"])
+func newScriptReader(j *Job, components []options) *scriptReader {
+	sh := newShell(j.reading, components[0]["chdir"])
 	if j.Nodes > 0 {
 		nodes := []string{fmt.Sprint(j.Nodes)}
 		sh.vars["SLURM_NNODES"], sh.vars["SLURM_JOB_NUM_NODES"] = nodes, nodes

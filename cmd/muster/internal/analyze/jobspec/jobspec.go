@@ -36,14 +36,22 @@ type Job struct {
 	// image. Images omits it, because the operator installed on the cluster may have a different default.
 	InitImage string `json:"init_image,omitempty"`
 
-	unresolved   error    // an image that cannot be determined or read
-	skipped      []string // the notes on what may start containers but was not followed
-	uses         []Image  // like Images, but with those that cannot be looked up, and with node counts that the job's size does not limit
-	usesShifter  bool
-	guessedNodes int // for AssumeNodes
-	guessReason  string
-	script       string // for Resized; empty if that does not apply
-	getenv       func(string) string
+	unresolved      error    // an image that cannot be determined or read
+	skipped         []string // the notes on what may start containers but was not followed
+	uses            []Image  // like Images, but with those that cannot be looked up, and with node counts that the job's size does not limit
+	usesShifter     bool
+	guessedNodes    int // for AssumeNodes
+	guessReason     string
+	script          string // empty for other kinds of file
+	reading         reading
+	isHeterogeneous bool
+}
+
+// A reading is how a file is read.
+type reading struct {
+	getenv          func(string) string
+	nodes           int  // replaces a script's node count, unless 0
+	takesLastChoice bool // A variable that is assigned under a condition has the last such value, and is not unknown.
 }
 
 const (
@@ -100,14 +108,34 @@ func Read(file string) (*Job, error) {
 // Resized returns the job that a script describes if it is submitted to another number of nodes, as with sbatch -N. It returns j
 // if the file is no script, or has several components.
 func (j *Job) Resized(nodes int) *Job {
-	if j.script == "" || nodes == j.Nodes {
+	if j.script == "" || j.isHeterogeneous || nodes == j.Nodes {
 		return j
 	}
-	resized, err := parseFor(j.script, j.getenv, nodes)
+	how := j.reading
+	how.nodes = nodes
+	resized, err := how.parse(j.script)
 	if err != nil {
 		return j
 	}
 	return resized
+}
+
+// WithLastChoice returns the job with the last of the images between which its script chooses. It returns j if all images are known,
+// or if that would not determine them.
+func (j *Job) WithLastChoice() *Job {
+	if j.unresolved == nil || j.script == "" {
+		return j
+	}
+	how := j.reading
+	how.takesLastChoice = true
+	chosen, err := how.parse(j.script)
+	if err != nil || chosen.unresolved != nil || len(chosen.Images) == 0 {
+		return j
+	}
+	chosen.File = j.File
+	chosen.Notes = slices.Insert(chosen.Notes, 0, "The script chooses its image by a condition, so each variable is assumed to have its last value. "+
+		"For another image, name it on the command line.")
+	return chosen
 }
 
 // getenv is os.Getenv, except that PWD is right even if no shell has set it.
@@ -119,12 +147,13 @@ func getenv(name string) string {
 	return dir
 }
 
-func parse(text string, getenv func(string) string) (*Job, error) { return parseFor(text, getenv, 0) }
+func parse(text string, getenv func(string) string) (*Job, error) {
+	return reading{getenv: getenv}.parse(text)
+}
 
-// parseFor replaces a script's node count, unless nodes is 0.
-func parseFor(text string, getenv func(string) string, nodes int) (j *Job, err error) {
+func (how reading) parse(text string) (j *Job, err error) {
 	if isScript(text) {
-		j, err = parseScript(text, getenv, nodes)
+		j, err = parseScript(text, how)
 	} else {
 		j, err = parseDocuments(text)
 	}

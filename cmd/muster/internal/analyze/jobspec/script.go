@@ -35,7 +35,7 @@ func header(text string) string {
 	return text[:size]
 }
 
-func parseScript(text string, getenv func(string) string, resizedTo int) (*Job, error) {
+func parseScript(text string, how reading) (*Job, error) {
 	j := &Job{Kind: kindScript, usesShifter: forShifter.MatchString(text)}
 	components, err := j.directives(text)
 	if err != nil {
@@ -46,15 +46,13 @@ func parseScript(text string, getenv func(string) string, resizedTo int) (*Job, 
 		return nil, err
 	}
 	maps.Copy(components[0], ofFlux)
-	if len(components) == 1 {
-		j.script, j.getenv = text, getenv
-	}
+	j.script, j.reading, j.isHeterogeneous = text, how, len(components) > 1
 	ownNodes, _ := components[0].nodes()
 	if m := otherDirective.FindStringSubmatch(text); m != nil && ownNodes == 0 {
 		j.note("#" + m[1] + " directives are not read; give --hosts and --time.")
 	}
-	if resizedTo > 0 {
-		components[0]["nodes"] = strconv.Itoa(resizedTo)
+	if how.nodes > 0 {
+		components[0]["nodes"] = strconv.Itoa(how.nodes)
 	}
 	counted := true
 	for _, o := range components {
@@ -83,7 +81,7 @@ func parseScript(text string, getenv func(string) string, resizedTo int) (*Job, 
 		j.skip("The script is not for a POSIX shell; only its directives were read.")
 		return j, nil
 	}
-	return j, newScriptReader(j, components, getenv).read(text)
+	return j, newScriptReader(j, components).read(text)
 }
 
 // placeScriptsContainer counts the container in which pyxis runs a batch script on the first node only, unless steps may inherit it.

@@ -19,7 +19,7 @@ const (
 
 // A shell follows a script's plain variable assignments and its working directory, without running anything.
 type shell struct {
-	getenv func(string) string
+	reading
 	vars   map[string][]string // a scalar has one element
 	unused map[string]string   // what was assigned to variables that have not been expanded since; shared with children
 	args   []string            // the name and arguments of the function that is being read; nil if they are unknown
@@ -27,8 +27,8 @@ type shell struct {
 	budget *int                // bytes left to parse, shared with children: quoted commands can expand without end
 }
 
-func newShell(getenv func(string) string, dir string) *shell {
-	return &shell{getenv: getenv, vars: map[string][]string{}, unused: map[string]string{}, dir: dir, budget: new(2 * maxScript)}
+func newShell(how reading, dir string) *shell {
+	return &shell{reading: how, vars: map[string][]string{}, unused: map[string]string{}, dir: dir, budget: new(2 * maxScript)}
 }
 
 // child returns a shell whose changes do not affect sh.
@@ -37,7 +37,7 @@ func (sh *shell) child() *shell {
 	if *sh.budget < 0 { // it will parse nothing
 		return sh
 	}
-	return &shell{getenv: sh.getenv, vars: maps.Clone(sh.vars), unused: sh.unused, dir: sh.dir, budget: sh.budget}
+	return &shell{reading: sh.reading, vars: maps.Clone(sh.vars), unused: sh.unused, dir: sh.dir, budget: sh.budget}
 }
 
 // spend subtracts the given number of bytes from the budget, and reports whether the budget was sufficient.
@@ -162,7 +162,9 @@ func (sh *shell) assign(a *syntax.Assign, conditional bool) {
 	if len(value) <= maxWord {
 		sh.unused[a.Name.Value] = strings.Join(value, " ")
 	}
-	if a.Index != nil || len(value) > maxWord || conditional && !a.Append && old != nil && !slices.Equal(old, value) {
+	isChoice := conditional && !a.Append && old != nil && !slices.Equal(old, value)
+	isOpenChoice := isChoice && !sh.takesLastChoice
+	if a.Index != nil || len(value) > maxWord || isOpenChoice {
 		value = []string{unknown}
 	}
 	sh.vars[a.Name.Value] = value
@@ -216,7 +218,7 @@ func (sh *shell) expand(parts []syntax.WordPart) (text string) {
 func (sh *shell) parameter(p *syntax.ParamExp) string {
 	index, _ := p.Index.(*syntax.Word)
 	oneElement := p.Index != nil && (index == nil || index.Lit() != "@" && index.Lit() != "*")
-	if p.Param == nil || p.Excl || p.Length || p.Slice != nil || p.Repl != nil || oneElement {
+	if p.Param == nil || p.Excl || p.Length || p.Slice != nil || oneElement {
 		return unknown
 	}
 	name := p.Param.Value
@@ -225,6 +227,13 @@ func (sh *shell) parameter(p *syntax.ParamExp) string {
 	value := strings.Join(elements, " ")
 	if !set {
 		value = sh.inherited(name)
+	}
+	if isEdit(p) {
+		isKnown := set || value != ""
+		if !isKnown || len(elements) > 1 {
+			return unknown
+		}
+		return sh.edit(value, p)
 	}
 	if p.Exp != nil {
 		switch op := strings.TrimPrefix(p.Exp.Op.String(), ":"); {
