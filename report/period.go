@@ -59,8 +59,9 @@ type SlowHost struct {
 
 // A Collector builds a Period from hosts' answers as they arrive.
 type Collector struct {
-	period Period
-	stages map[string][]control.Record // by ID
+	period   Period
+	stages   map[string][]control.Record // by ID
+	answered map[string]bool             // by host
 }
 
 // NewCollector returns a collector of the stages that began at or after since.
@@ -70,18 +71,19 @@ func NewCollector(since time.Time) *Collector {
 			Since: since, Images: []ImageTotals{}, SlowHosts: []SlowHost{}, Prestage: []ImageTotals{},
 			Silent: []Silent{}, Restricted: []string{}, Truncated: []string{},
 		},
-		stages: map[string][]control.Record{},
+		stages: map[string][]control.Record{}, answered: map[string]bool{},
 	}
 }
 
-// Add takes one host's answer.
+// Add takes an answer of one host.
 func (c *Collector) Add(h control.HostRecords) {
 	p := &c.period
 	if h.Error != "" {
 		p.Silent = append(p.Silent, Silent{h.Host, h.Error})
 		return
 	}
-	p.Hosts++
+	c.answered[h.Host] = true
+	p.Hosts = len(c.answered)
 	if h.Copied {
 		p.Copied = append(p.Copied, h.Host)
 	}

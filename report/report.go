@@ -76,6 +76,9 @@ type Report struct {
 	isUnindexed  bool    // the mount has waited for the download
 }
 
+// IsPull reports whether the job converted the image to a file, and did not mount it.
+func (r *Report) IsPull() bool { return r.isPull }
+
 // Reuse says what hosts took from layers of the image's earlier versions.
 type Reuse struct {
 	Hosts int   `json:"hosts"` // that did
@@ -263,7 +266,8 @@ func (r *Report) done() (list []Host) {
 func (r *Report) sum(run, earlier []*visit, price float64) {
 	var reads float64
 	for _, v := range run {
-		r.NodeSeconds, r.Idle, reads = r.NodeSeconds+v.cost.start+v.cost.forPeer, r.Idle+v.cost.forPeer, reads+v.cost.reads
+		r.NodeSeconds, r.Idle = r.NodeSeconds+v.cost.start+v.cost.forPeer, r.Idle+v.cost.forPeer
+		reads += v.cost.reads + v.cost.forPeersReads
 		r.Overlap += v.overlap()
 	}
 	for _, v := range earlier {

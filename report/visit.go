@@ -54,8 +54,8 @@ type visit struct {
 	divided []span            // the part of own that share covers
 	reading []span            // the reads that share does not cover
 
-	cost   struct{ start, forPeer, reads float64 } // seconds, set by charge
-	needed int64                                   // bytes, set by countNeeded
+	cost   struct{ start, forPeer, reads, forPeersReads float64 } // seconds, set by charge
+	needed int64                                                  // bytes, set by countNeeded
 }
 
 func newVisit(c control.Record) *visit {

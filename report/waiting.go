@@ -135,11 +135,14 @@ func chargeIdleNodes(runs [][]*visit) {
 			}
 		}
 		v.cost.forPeer += v.cost.start * max(idle, 0)
+		v.cost.forPeersReads = v.cost.reads * max(idle, 0)
 	}
 }
 
 // waiting returns the seconds that a visit has cost its job.
-func (v *visit) waiting() float64 { return v.cost.start + v.cost.forPeer + v.cost.reads }
+func (v *visit) waiting() float64 {
+	return v.cost.start + v.cost.forPeer + v.cost.reads + v.cost.forPeersReads
+}
 
 // overlap returns the seconds of a visit's own waits that count for other visits.
 func (v *visit) overlap() float64 { return (length(v.own) - v.cost.start) + (v.reads() - v.cost.reads) }

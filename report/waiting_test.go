@@ -203,6 +203,14 @@ func TestPullOfABatchScript(t *testing.T) {
 	}
 }
 
+// A script on four nodes waits 10 s for its container, and then 5 s in reads.
+func TestReadsOfABatchScript(t *testing.T) {
+	r := onOneNode(t, 1, func(_ int, c *control.Record) { c.StartWait.IdleNodes, c.Waits.Reads = 3, 5*second })[0]
+	near(t, "waiting", r.Waiting, 60)
+	near(t, "reads", r.Reads.NodeSeconds, 20)
+	near(t, "overlap", r.Overlap, 0)
+}
+
 // The mount has waited 10 s for a layer without an index. The other layers may take much longer.
 func TestOnlyAWholeDownloadIsMarked(t *testing.T) {
 	for complete, want := range map[time.Duration]bool{11 * second: true, 100 * second: false} {

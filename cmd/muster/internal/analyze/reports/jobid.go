@@ -2,7 +2,6 @@ package reports
 
 import (
 	"context"
-	"fmt"
 	"regexp"
 	"slices"
 	"strconv"
@@ -66,7 +65,7 @@ func (q Query) noteForgotten(ctx context.Context, job string, meanings [][]stage
 	isUnlisted := meanings[0][0].name == job // what Slurm lists would come first
 	isGuessed := isUnlisted && found.name == "slurm-"+id
 	if isGuessed && q.Notes != nil && q.slurmResponds(ctx) {
-		fmt.Fprintf(q.Notes, "muster: Slurm no longer lists job %s; if it was an array or a heterogeneous job, this is only one member\n", id)
+		q.note("Slurm no longer lists job %s; if it was an array or a heterogeneous job, this is only one member", id)
 	}
 }
 

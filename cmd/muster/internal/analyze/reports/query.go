@@ -80,6 +80,12 @@ func (q Query) controller() Source {
 	return q.Controller()
 }
 
+func (q Query) note(format string, args ...any) {
+	if q.Notes != nil {
+		fmt.Fprintf(q.Notes, "muster: "+format+"\n", args...)
+	}
+}
+
 func isNotFound(err error) bool {
 	e, ok := errors.AsType[*control.Error](err)
 	return ok && e.Code == control.CodeNotFound
@@ -169,8 +175,8 @@ func (q Query) askController(ctx context.Context, meanings [][]stagedJob, local 
 		defer cancel()
 	}
 	remote, err := q.findAt(ctx, q.controller(), meanings)
-	if hasAllJobs && errors.Is(err, context.DeadlineExceeded) && q.Notes != nil {
-		fmt.Fprintln(q.Notes, "muster: the controller has not answered, so steps that ran without this node may be missing")
+	if hasAllJobs && err != nil && !isNotFound(err) {
+		q.note("steps that ran without this node may be missing, because the controller did not answer: %v", err)
 	}
 	if countStages(remote) >= countStages(local) { // it also has a stage's earlier runs, and copies of lost records
 		return remote, err
@@ -279,31 +285,56 @@ func (q Query) Records(ctx context.Context, repositories []string) (found contro
 	return found, err
 }
 
-// Period sums up all stages that began at or after since.
+// Period sums up all stages that began at or after since, including those that the user's jobs ran without agents.
 func (q Query) Period(ctx context.Context, since time.Time) (*report.Period, error) {
-	p, err := q.periodAt(ctx, q.Client, since)
-	if errors.Is(err, control.ErrNoAgent) || err == nil && (len(p.Restricted) > 0 || p.Hosts == 1) {
-		if controller := q.controller(); controller != nil {
-			if whole, err := q.periodAt(ctx, controller, since); err == nil {
-				return whole, nil
-			}
+	c, p, err := q.periodAt(ctx, q.Client, since)
+	noAgent := errors.Is(err, control.ErrNoAgent)
+	mayLackNodes := err == nil && (len(p.Restricted) > 0 || p.Hosts == 1)
+	if (noAgent || mayLackNodes) && q.controller() != nil {
+		if all, whole, controllerErr := q.periodAt(ctx, q.controller(), since); controllerErr == nil {
+			c, p, err, noAgent = all, whole, nil, false
 		}
 	}
-	return p, err // it says what is missing
+	own := q.ownRecords(ctx, since)
+	switch {
+	case len(own) == 0, err != nil && !noAgent:
+		return p, err // it says what is missing
+	case noAgent:
+		q.note("no agent answered, so this has only the jobs that are recorded in your home directory")
+		c = report.NewCollector(since)
+	}
+	for _, h := range own {
+		c.Add(h)
+	}
+	return c.Period(q.Price), nil
 }
 
-func (q Query) periodAt(ctx context.Context, source Source, since time.Time) (*report.Period, error) {
+// ownRecords returns the user's records of a period on the nodes in q.Hosts, or on any.
+func (q Query) ownRecords(ctx context.Context, since time.Time) (own []control.HostRecords) {
+	if q.Own == nil {
+		return nil
+	}
+	_, _ = q.records(ctx, q.Own, control.RecordsRequest{Since: since}, func(h control.HostRecords) { // a user without a home has none
+		if len(q.Hosts) == 0 || slices.ContainsFunc(q.Hosts, func(host string) bool { return control.HostName(host) == h.Host }) {
+			own = append(own, h)
+		}
+	})
+	return own
+}
+
+// periodAt returns a source's period, and the collector that has its records.
+func (q Query) periodAt(ctx context.Context, source Source, since time.Time) (*report.Collector, *report.Period, error) {
 	c := report.NewCollector(since)
 	if _, err := q.records(ctx, source, control.RecordsRequest{Since: since, Hosts: q.Hosts}, c.Add); err != nil {
-		return nil, err
+		return nil, nil, err
 	}
 	switch p := c.Period(q.Price); {
 	case p.Hosts > 0:
-		return p, nil
+		return c, p, nil
 	case len(p.Silent) > 0:
-		return nil, fmt.Errorf("no node responded; %s: %s", p.Silent[0].Host, p.Silent[0].Why)
+		return nil, nil, fmt.Errorf("no node responded; %s: %s", p.Silent[0].Host, p.Silent[0].Why)
 	}
-	return nil, errors.New("the running agent is too old for --since; restart it with this version")
+	return nil, nil, errors.New("the running agent is too old for --since; restart it with this version")
 }
 
 // ParseSince reads a duration before now, or a date in local time.

@@ -3,6 +3,8 @@ package reports
 import (
 	"context"
 	"errors"
+	"fmt"
+	"math"
 	"slices"
 	"strings"
 	"testing"
@@ -96,6 +98,54 @@ func (s tasksOnOneNode) Records(_ context.Context, q control.RecordsRequest, eac
 	}}
 	each(control.RecordsEvent{Stages: stages, Hosts: []control.HostRecords{{Host: "a", Records: stages}}})
 	return nil
+}
+
+// waitsOn is a Source on which one job has waited for some seconds on each of its nodes. Without any, it is not running.
+type waitsOn map[string]time.Duration
+
+func (s waitsOn) Records(_ context.Context, _ control.RecordsRequest, each func(control.RecordsEvent)) error {
+	if len(s) == 0 {
+		return control.ErrNoAgent
+	}
+	for node, seconds := range s {
+		each(control.RecordsEvent{Hosts: []control.HostRecords{{Host: node, Records: []control.Record{{
+			ID: fmt.Sprint(node, seconds), Job: fmt.Sprint(node, seconds), Nodes: 1, Began: time.Unix(1e9+100*int64(seconds), 0), Asked: control.Mounted,
+			State:     control.HostState{Phase: control.PhaseDone, Took: seconds * time.Second},
+			StartWait: &control.StartWait{Spans: []control.Phase{{End: seconds * time.Second}}},
+		}}}}})
+	}
+	return nil
+}
+
+func TestPeriodHasTheWaitsWithoutAgents(t *testing.T) {
+	for name, c := range map[string]struct {
+		agents  waitsOn
+		hosts   []string
+		seconds float64
+		nodes   int
+	}{
+		"beside agents":  {waitsOn{"a": 1, "b": 2}, nil, 33, 3},
+		"on some nodes":  {waitsOn{"a": 1, "b": 2}, []string{"a", "b"}, 13, 2},
+		"without agents": {nil, nil, 30, 2},
+	} {
+		var notes strings.Builder
+		q := Query{Client: c.agents, Own: waitsOn{"a": 10, "c": 20}, Hosts: c.hosts, Notes: &notes}
+		p, err := q.Period(t.Context(), time.Unix(1, 0))
+		if err != nil {
+			t.Fatalf("%s: %v", name, err)
+		}
+		if math.Abs(p.NodeHours*3600-c.seconds) > 0.01 || p.Hosts != c.nodes || (notes.Len() > 0) != (c.agents == nil) {
+			t.Errorf("%s: %.1f s on %d nodes, want %.0f s on %d; notes: %q", name, p.NodeHours*3600, p.Hosts, c.seconds, c.nodes, &notes)
+		}
+	}
+}
+
+func TestSaysThatTheControllerIsDown(t *testing.T) {
+	var notes strings.Builder
+	q := Query{Client: stagesOn{"a,b"}, Controller: func() Source { return waitsOn{} }, Notes: &notes}
+	if _, err := q.find(t.Context(), "7"); err != nil || !strings.Contains(notes.String(), "may be missing") {
+		t.Errorf("%q, %v", &notes, err)
+	}
 }
 
 func TestOneTaskOfAnArrayPaysItsShare(t *testing.T) {

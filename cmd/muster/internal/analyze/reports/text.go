@@ -88,7 +88,11 @@ func outcome(r *report.Report) string {
 	case hasNoImage:
 		return fmt.Sprintf("kept %s waiting for %s", units.Count(r.Ready, "node"), units.ExactSeconds(elapsed(r)))
 	}
-	return fmt.Sprintf("was %s on %d of %d nodes %s after the first began", r.Asked, r.Ready, r.Nodes, units.ExactSeconds(elapsed(r)))
+	state := string(r.Asked)
+	if r.IsPull() {
+		state = "pulled"
+	}
+	return fmt.Sprintf("was %s on %d of %d nodes %s after the first began", state, r.Ready, r.Nodes, units.ExactSeconds(elapsed(r)))
 }
 
 func printRecords(w io.Writer, r *report.Report, v Verbosity) {

@@ -165,7 +165,8 @@ func readRecords(root, pattern string) (records []control.Record) {
 	return records
 }
 
-// Records answers like an agent: with the stages of q.Job and their nodes' records, or without a job with all stages.
+// Records answers like an agent: with the stages of q.Job and their nodes' records, or without a job with all stages and the
+// records from q.Since on.
 func (History) Records(_ context.Context, q control.RecordsRequest, each func(control.RecordsEvent)) error {
 	root, err := HistoryDir()
 	if err != nil {
@@ -181,7 +182,8 @@ func (History) Records(_ context.Context, q control.RecordsRequest, each func(co
 		if len(r.Hosts) > 0 && !stages[r.ID].Began.After(r.Began) {
 			stages[r.ID] = r
 		}
-		if q.Job != "" {
+		isInPeriod := !q.Since.IsZero() && !r.Began.Before(q.Since)
+		if q.Job != "" || isInPeriod {
 			e.Hosts = append(e.Hosts, control.HostRecords{Host: r.State.Host, Records: []control.Record{r}})
 		}
 	}
