@@ -64,7 +64,7 @@ func (c *call) startSIF(ctx context.Context, file string, lookup error) error {
 	}
 	err := c.startShared(ctx, file)
 	if sitepolicy.IsRefusal(err) {
-		_ = c.tellRefusedPath(file)
+		c.tellRefusedPath(file)
 	}
 	return c.execReal(c.WithImage(file)) // with the URI, it would ask the registry again
 }
@@ -205,9 +205,11 @@ func (c *call) tellUnshared(file string, cause error, remedy string) error {
 	return cause
 }
 
+var errRefusedPath = errors.New("the site's policy has not allowed sharing the file")
+
 // tellRefusedPath is tellUnshared for the cached SIF of an image, which may run although the policy refuses its path.
-func (c *call) tellRefusedPath(file string) error {
-	return c.tellUnshared(file, errors.New("the site's policy has not allowed sharing the file"), "'muster run' shares the image")
+func (c *call) tellRefusedPath(file string) {
+	_ = c.tellUnshared(file, errRefusedPath, "'muster run' shares the image")
 }
 
 func versionOf(sif string) (string, error) {

@@ -21,6 +21,10 @@ func (c *call) tellUnchanged(cause error) {
 		return
 	}
 	image := c.ImageArg()
+	if errors.Is(cause, errRefusedPath) {
+		c.tellRefusedPath(image)
+		return
+	}
 	scheme, _, isURI := strings.Cut(image, "://")
 	isDownload := isURI && slices.Contains(downloaded, scheme)
 	hasOtherTasks := launch.IsParallel() || jobswarm.HasSiblings()

@@ -171,7 +171,7 @@ func (c *call) accelerate(ctx context.Context, args []string) (err error) {
 	}
 	err = c.startShared(ctx, c.ImageArg())
 	if _, isCached := c.sourceOfSIF(c.ImageArg()); isCached && sitepolicy.IsRefusal(err) {
-		return c.tellRefusedPath(c.ImageArg()) // approveUnchanged asks about its image
+		return errRefusedPath // approveUnchanged asks about its image
 	}
 	return err
 }
