@@ -1,10 +1,12 @@
 package jobspec
 
 import (
+	"regexp"
 	"slices"
 	"strings"
 
 	"mvdan.cc/sh/v3/expand"
+	"mvdan.cc/sh/v3/pattern"
 	"mvdan.cc/sh/v3/syntax"
 )
 
@@ -32,12 +34,15 @@ func (sh *shell) edit(value string, p *syntax.ParamExp) string {
 		return &syntax.Word{Parts: []syntax.WordPart{&syntax.Lit{Value: text}}}
 	}
 	plain := &syntax.ParamExp{Param: &syntax.Lit{Value: "value"}}
+	var glob *syntax.Word
 	if p.Repl != nil {
-		plain.Repl = &syntax.Replace{All: p.Repl.All, Orig: operand(p.Repl.Orig), With: operand(p.Repl.With)}
+		glob = operand(p.Repl.Orig)
+		plain.Repl = &syntax.Replace{All: p.Repl.All, Orig: glob, With: operand(p.Repl.With)}
 	} else {
-		plain.Exp = &syntax.Expansion{Op: p.Exp.Op, Word: operand(p.Exp.Word)}
+		glob = operand(p.Exp.Word)
+		plain.Exp = &syntax.Expansion{Op: p.Exp.Op, Word: glob}
 	}
-	if !isPlain {
+	if !isPlain || !isSupportedGlob(glob.Lit()) {
 		return unknown
 	}
 	edited, err := expand.Literal(&expand.Config{Env: expand.ListEnviron("value=" + value)}, &syntax.Word{Parts: []syntax.WordPart{plain}})
@@ -45,4 +50,14 @@ func (sh *shell) edit(value string, p *syntax.ParamExp) string {
 		return unknown
 	}
 	return edited
+}
+
+// isSupportedGlob reports whether package expand can match a pattern. It ignores or panics on others, such as most character classes.
+func isSupportedGlob(glob string) bool {
+	expression, err := pattern.Regexp(glob, 0)
+	if err != nil || strings.Count(glob, "[") > 1 {
+		return false
+	}
+	_, err = regexp.Compile(expression)
+	return err == nil
 }

@@ -12,7 +12,7 @@ func editScript() (script string) {
 	for _, value := range []string{"r.io/team/app:1.2", "/images/a.b.sif", "docker://a:1", "aaa"} {
 		script += "V=" + value + "; S=.sif\n"
 		for _, op := range []string{"#", "##", "%", "%%", "/", "//"} {
-			for _, pattern := range []string{"a", "*a", "a*", `\/`, "*:", ":*", ".*", "[:.]", "?", "$S", `"$S"`, `"*"`, "#a", "%a", "docker:"} {
+			for _, pattern := range []string{"a", "*a", "a*", `\/`, "*:", ":*", ".*", "[:.]", "?", "$S", `"$S"`, `"*"`, "#a", "%a", "docker:", "[^[:alnum:]]", "[[:alnum:]_]", "[![:space:]]*", "[!a-z]", "[z-a]"} {
 				script += "echo x${V" + op + pattern + "}\n"
 				if op[0] == '/' {
 					script += "echo x${V" + op + pattern + "/_}\n"
@@ -39,9 +39,22 @@ func TestEditsLikeBash(t *testing.T) {
 		}
 		want = want[1:]
 	})
-	if all := strings.Count(editScript(), "echo"); err != nil || 4*known < 3*all {
+	if all := strings.Count(editScript(), "echo"); err != nil || 2*known < all {
 		t.Errorf("%d of %d are known, %v", known, all, err)
 	}
+}
+
+func FuzzEdits(f *testing.F) {
+	for _, edit := range []string{"%.sif", "##*/", "//[^[:alnum:]]/_", "/[a-z]?/x", "#[]a]*"} {
+		f.Add(edit)
+	}
+	f.Fuzz(func(t *testing.T, edit string) {
+		_ = newShell(reading{getenv: onlyPWD}, "").commands("V=r.io/a:1.sif; echo ${V"+edit+"}", func(c command) {
+			if slices.ContainsFunc(c.words, func(word string) bool { return len(word) > maxWord }) {
+				t.Errorf("%q makes too long a word", edit)
+			}
+		})
+	})
 }
 
 func TestLastChoiceOfAnImage(t *testing.T) {
@@ -55,8 +68,8 @@ func TestLastChoiceOfAnImage(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		chosen := j.WithLastChoice()
-		refs, _ := chosen.Resized(16).Refs()
+		chosen := j.WithLastChoice().Resized(16)
+		refs, _ := chosen.Refs()
 		isNoted := slices.ContainsFunc(chosen.Notes, func(note string) bool { return strings.Contains(note, "last value") })
 		if _, err := j.Refs(); err == nil || fmt.Sprint(refs) != want || isNoted != (len(refs) > 0) {
 			t.Errorf("%q: %v with the notes %q, want %s; without the assumption: %v", script, refs, chosen.Notes, want, err)

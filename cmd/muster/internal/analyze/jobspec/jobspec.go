@@ -133,8 +133,6 @@ func (j *Job) WithLastChoice() *Job {
 		return j
 	}
 	chosen.File = j.File
-	chosen.Notes = slices.Insert(chosen.Notes, 0, "The script chooses its image by a condition, so each variable is assumed to have its last value. "+
-		"For another image, name it on the command line.")
 	return chosen
 }
 

@@ -147,7 +147,7 @@ func (r *scriptReader) step(at place, o options) place {
 	}
 	selection := o["nodelist"] + o["relative"]
 	nodes, _ := r.withoutImpliedNodes(o).nodes()
-	avoidsEarlier := o["exclude"] != "" && nodes > 0 && nodes < r.job.Nodes && !at.inLoop // other steps just avoid a bad node
+	avoidsEarlier := o["exclude"] != "" && cmp.Or(nodes, at.nodes) < r.job.Nodes && !at.inLoop // other steps just avoid a bad node
 	if avoidsEarlier {
 		selection += " without " + o["exclude"]
 	}

@@ -80,6 +80,7 @@ var routeExamples = []struct{ script, want, note string }{
 	{"srun -w n2,n3 --image=a x", "a 0", ""},
 	{"srun -N1 --image=a x\nsrun -N2 --exclude=$(hostname) --image=a x", "a 3", "nodes of its own"},
 	{"srun -N1 -w n1 --image=a x\nsrun -N2 -x n1 --image=a x", "a 3", "nodes of its own"},
+	{"srun -N1 -w n1 --image=a x\nsrun -n2 -x n1 --image=a x", "a 3", "nodes of its own"},
 	{"srun -x bad --container-image=a x\nsrun -x bad --container-image=a y", "a 0 +1", ""},
 	{"while read f; do srun -N1 -x bad --image=a x; done", "a 1", ""},
 	{"seq 8 | xargs -I{} srun -N1 -n1 --image=a x", "a 1", ""},

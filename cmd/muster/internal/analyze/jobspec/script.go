@@ -37,6 +37,9 @@ func header(text string) string {
 
 func parseScript(text string, how reading) (*Job, error) {
 	j := &Job{Kind: kindScript, usesShifter: forShifter.MatchString(text)}
+	if how.takesLastChoice {
+		j.note("The script chooses its image by a condition, so each variable is assumed to have its last value. For another image, name it on the command line.")
+	}
 	components, err := j.directives(text)
 	if err != nil {
 		return nil, err
