@@ -239,6 +239,6 @@ func (c *Collector) Period(price float64) *Period {
 	slices.SortFunc(p.Silent, func(a, b Silent) int { return cmp.Compare(a.Host, b.Host) })
 	slices.Sort(p.Copied)
 	slices.Sort(p.Restricted)
-	slices.Sort(p.Truncated)
+	p.Truncated = append([]string{}, slices.Compact(slices.Sorted(slices.Values(p.Truncated)))...)
 	return &p
 }

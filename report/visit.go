@@ -134,6 +134,15 @@ func (v *visit) awaitedWholeImage() bool {
 
 func (v *visit) reads() float64 { return max(v.Waits.Reads, 0).Seconds() }
 
+// readSpans returns when the visit's reads waited. If that is not known, they are taken to follow the start.
+func (v *visit) readSpans() []span {
+	reads := int64(min(v.Waits.Reads, maxOffset))
+	if len(v.reading) > 0 || reads <= 0 {
+		return interval.Union(slices.Clone(v.reading))
+	}
+	return []span{{Start: v.readyAt, End: v.readyAt + reads}}
+}
+
 // took is the node's time until it was ready or had failed.
 func (v *visit) took() float64 {
 	if !v.asked && v.Job != prestageJob {

@@ -107,35 +107,39 @@ func chargeWaitsForPeers(runs [][]*visit) {
 	}
 }
 
-// chargeIdleNodes adds the time in which a job's other nodes waited for its batch script, and not for a start of their own.
+// chargeIdleNodes adds the time in which a job's other nodes waited for its batch script, and not for a start or reads of their own.
 func chargeIdleNodes(runs [][]*visit) {
-	starting := map[allocation]map[string][]span{} // by job, without a node, and then by node
+	occupied := map[allocation]map[string][]span{} // by job, without a node, and then by node
 	jobOf := func(v *visit) allocation { return allocation{job: v.Job, uid: v.UID} }
 	for _, run := range runs {
 		allReady := slices.MaxFunc(run, func(a, b *visit) int { return cmp.Compare(a.readyAt, b.readyAt) }).readyAt
 		for _, v := range run {
 			job, node := jobOf(v), v.State.Host
-			if starting[job] == nil {
-				starting[job] = map[string][]span{}
+			if occupied[job] == nil {
+				occupied[job] = map[string][]span{}
 			}
 			if v.asked {
-				starting[job][node] = append(starting[job][node], span{Start: v.start, End: allReady + int64(min(max(v.Waits.Reads, 0), maxOffset))})
+				occupied[job][node] = append(occupied[job][node], span{Start: v.start, End: allReady})
+				occupied[job][node] = append(occupied[job][node], v.readSpans()...)
 			}
 		}
 	}
 	for _, v := range slices.Concat(runs...) {
-		idle := float64(measured(v.Record).IdleNodes)
-		if idle <= 0 || len(v.own) == 0 {
-			continue
-		}
-		for node, spans := range starting[jobOf(v)] {
-			if node != v.State.Host {
-				counted, _ := interval.Split(v.own, interval.Union(spans))
-				idle -= length(counted) / length(v.own)
+		idleDuring := func(waits []span) float64 {
+			idle := float64(measured(v.Record).IdleNodes)
+			if idle <= 0 || length(waits) == 0 {
+				return 0
 			}
+			for node, spans := range occupied[jobOf(v)] {
+				if node != v.State.Host {
+					counted, _ := interval.Split(waits, interval.Union(spans))
+					idle -= length(counted) / length(waits)
+				}
+			}
+			return max(idle, 0)
 		}
-		v.cost.forPeer += v.cost.start * max(idle, 0)
-		v.cost.forPeersReads = v.cost.reads * max(idle, 0)
+		v.cost.forPeer += v.cost.start * idleDuring(v.own)
+		v.cost.forPeersReads = v.cost.reads * idleDuring(v.readSpans())
 	}
 }
 

@@ -241,6 +241,23 @@ func TestNodeWithItsOwnStartIsNotIdle(t *testing.T) {
 	near(t, "waiting", all[0].Waiting+all[1].Waiting, 30)
 }
 
+// A script on two nodes starts a server in 1 s, whose reads wait until second 61. So do those of a worker that starts after 2 s.
+func TestNodeWithItsOwnReadsIsNotIdle(t *testing.T) {
+	stage, hosts := stageOf(2)
+	var records []control.Record
+	for i, idle := range []int{1, 0} {
+		c, later := &hosts[i].Records[0], time.Duration(i)*2*second
+		c.ID, c.Hosts, c.Image, c.Began = fmt.Sprint("job/", i), stage.Hosts[i:i+1], stage.Image, began.Add(later)
+		c.StartWait, c.Waits.Reads = &control.StartWait{Spans: []control.Phase{{End: second}}, IdleNodes: idle}, 60*second-later
+		records = append(records, *c)
+	}
+	all, err := report.OfJob(records, hosts, 0)
+	if err != nil {
+		t.Fatal(err)
+	}
+	near(t, "waiting", all[0].Waiting+all[1].Waiting, 2*61)
+}
+
 func TestEventsSayWhereTheImageCameFrom(t *testing.T) {
 	for want, bytes := range map[string]control.Sources{"+from-peers": {Peer: 100e6}, "+origin=5000000": {Origin: 100e6}} {
 		r := onOneNode(t, 1, func(_ int, c *control.Record) {

@@ -229,7 +229,7 @@ func (q Query) Jobs(ctx context.Context, jobs ...string) (all []*report.Report, 
 		if err != nil {
 			return nil, err
 		}
-		reports, err := q.reportsOf(append(found, q.siblingsWithoutAgents(ctx, found)...))
+		reports, err := q.reportsOf(append(found, q.neighborsWithoutAgents(ctx, found)))
 		if err != nil {
 			return nil, fmt.Errorf("job %s: %w", job, err)
 		}
@@ -242,14 +242,40 @@ func (q Query) Jobs(ctx context.Context, jobs ...string) (all []*report.Report, 
 	return distinct, nil
 }
 
-// siblingsWithoutAgents returns the other tasks of an array if one task was asked for, and no agent has divided their waits.
-func (q Query) siblingsWithoutAgents(ctx context.Context, asked []recordedJob) []recordedJob {
-	if len(asked) != 1 || !isArrayTask(asked[0].task) || !slices.ContainsFunc(asked[0].stages, func(s control.Record) bool { return s.Agentless }) {
-		return nil
+// neighborsWithoutAgents returns the stages of the user's other jobs that waited on a node together with the given jobs, if no agent has
+// divided that time.
+func (q Query) neighborsWithoutAgents(ctx context.Context, jobs []recordedJob) (neighbors recordedJob) {
+	asked, byNode := map[string]bool{}, map[string][]control.Record{}
+	for _, j := range jobs {
+		for _, h := range j.hosts {
+			for _, r := range h.Records {
+				asked[r.ID] = true
+				if r.Agentless {
+					byNode[h.Host] = append(byNode[h.Host], r)
+				}
+			}
+		}
 	}
-	array, _, _ := strings.Cut(asked[0].task, "_")
-	tasks, _ := q.findAt(ctx, q.Own, [][]stagedJob{q.askSlurm(ctx, array)}) // a task with a fast start has no record
-	return slices.DeleteFunc(tasks, func(j recordedJob) bool { return j.name == asked[0].name })
+	if len(byNode) == 0 {
+		return neighbors
+	}
+	endOf := func(r control.Record) time.Time { return r.Began.Add(max(r.State.Took, r.Waits.Until)) }
+	stages, own := q.ownRecords(ctx, time.Unix(1, 0))
+	isNeighbor := map[string]bool{}
+	for _, h := range own {
+		for _, r := range h.Records {
+			overlaps := func(mine control.Record) bool { return r.Began.Before(endOf(mine)) && mine.Began.Before(endOf(r)) }
+			isNeighbor[r.ID] = isNeighbor[r.ID] || slices.ContainsFunc(byNode[h.Host], overlaps)
+		}
+	}
+	isUnrelated := func(r control.Record) bool { return asked[r.ID] || !isNeighbor[r.ID] }
+	neighbors.stages = slices.DeleteFunc(stages, isUnrelated)
+	for _, h := range own {
+		if h.Records = slices.DeleteFunc(h.Records, isUnrelated); len(h.Records) > 0 {
+			neighbors.hosts = append(neighbors.hosts, h)
+		}
+	}
+	return neighbors
 }
 
 // reportsOf evaluates the members of a job together, because they may have shared nodes and downloads.
@@ -288,20 +314,22 @@ func (q Query) Records(ctx context.Context, repositories []string) (found contro
 // Period sums up all stages that began at or after since, including those that the user's jobs ran without agents.
 func (q Query) Period(ctx context.Context, since time.Time) (*report.Period, error) {
 	c, p, err := q.periodAt(ctx, q.Client, since)
-	noAgent := errors.Is(err, control.ErrNoAgent)
-	mayLackNodes := err == nil && (len(p.Restricted) > 0 || p.Hosts == 1)
-	if (noAgent || mayLackNodes) && q.controller() != nil {
+	isPartial := err == nil && (len(p.Restricted) > 0 || p.Hosts == 1)
+	mayLackNodes := isPartial || errors.Is(err, control.ErrNoAgent)
+	if mayLackNodes && q.controller() != nil {
 		if all, whole, controllerErr := q.periodAt(ctx, q.controller(), since); controllerErr == nil {
-			c, p, err, noAgent = all, whole, nil, false
+			c, p, err = all, whole, nil
 		}
 	}
-	own := q.ownRecords(ctx, since)
-	switch {
-	case len(own) == 0, err != nil && !noAgent:
-		return p, err // it says what is missing
-	case noAgent:
-		q.note("no agent answered, so this has only the jobs that are recorded in your home directory")
-		c = report.NewCollector(since)
+	if err != nil {
+		return nil, err
+	}
+	_, own := q.ownRecords(ctx, since)
+	own = slices.DeleteFunc(own, func(h control.HostRecords) bool {
+		return len(q.Hosts) > 0 && !slices.ContainsFunc(q.Hosts, func(host string) bool { return control.HostName(host) == h.Host })
+	})
+	if len(own) == 0 {
+		return p, nil // it says what is missing
 	}
 	for _, h := range own {
 		c.Add(h)
@@ -309,17 +337,18 @@ func (q Query) Period(ctx context.Context, since time.Time) (*report.Period, err
 	return c.Period(q.Price), nil
 }
 
-// ownRecords returns the user's records of a period on the nodes in q.Hosts, or on any.
-func (q Query) ownRecords(ctx context.Context, since time.Time) (own []control.HostRecords) {
+// ownRecords returns the stages in the user's home directory, and their nodes' records from since on.
+func (q Query) ownRecords(ctx context.Context, since time.Time) (stages []control.Record, own []control.HostRecords) {
 	if q.Own == nil {
-		return nil
+		return nil, nil
 	}
-	_, _ = q.records(ctx, q.Own, control.RecordsRequest{Since: since}, func(h control.HostRecords) { // a user without a home has none
-		if len(q.Hosts) == 0 || slices.ContainsFunc(q.Hosts, func(host string) bool { return control.HostName(host) == h.Host }) {
+	isOnlyNote := func(r control.Record) bool { return r.State.Took == 0 && r.State.Total == 0 }
+	stages, _ = q.records(ctx, q.Own, control.RecordsRequest{Since: since}, func(h control.HostRecords) { // a user without a home has none
+		if h.Records = slices.DeleteFunc(h.Records, isOnlyNote); len(h.Records) > 0 {
 			own = append(own, h)
 		}
 	})
-	return own
+	return stages, own
 }
 
 // periodAt returns a source's period, and the collector that has its records.

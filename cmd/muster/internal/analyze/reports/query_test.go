@@ -1,6 +1,7 @@
 package reports
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -87,7 +88,13 @@ func TestSaysThatSlurmHasForgottenAJob(t *testing.T) {
 // tasksOnOneNode is a Source with jobs that have all waited for the same 12 s, without agents.
 type tasksOnOneNode []string
 
-func (s tasksOnOneNode) Records(_ context.Context, q control.RecordsRequest, each func(control.RecordsEvent)) error {
+func (s tasksOnOneNode) Records(ctx context.Context, q control.RecordsRequest, each func(control.RecordsEvent)) (err error) {
+	if !q.Since.IsZero() {
+		for _, job := range s {
+			err = cmp.Or(err, s.Records(ctx, control.RecordsRequest{Job: job}, each))
+		}
+		return err
+	}
 	if !slices.Contains(s, q.Job) {
 		return control.Errorf(control.CodeNotFound, "no such job")
 	}
@@ -124,18 +131,16 @@ func TestPeriodHasTheWaitsWithoutAgents(t *testing.T) {
 		seconds float64
 		nodes   int
 	}{
-		"beside agents":  {waitsOn{"a": 1, "b": 2}, nil, 33, 3},
-		"on some nodes":  {waitsOn{"a": 1, "b": 2}, []string{"a", "b"}, 13, 2},
-		"without agents": {nil, nil, 30, 2},
+		"beside agents": {waitsOn{"a": 1, "b": 2}, nil, 33, 3},
+		"on some nodes": {waitsOn{"a": 1, "b": 2}, []string{"a", "b"}, 13, 2},
 	} {
-		var notes strings.Builder
-		q := Query{Client: c.agents, Own: waitsOn{"a": 10, "c": 20}, Hosts: c.hosts, Notes: &notes}
+		q := Query{Client: c.agents, Own: waitsOn{"a": 10, "c": 20}, Hosts: c.hosts}
 		p, err := q.Period(t.Context(), time.Unix(1, 0))
 		if err != nil {
 			t.Fatalf("%s: %v", name, err)
 		}
-		if math.Abs(p.NodeHours*3600-c.seconds) > 0.01 || p.Hosts != c.nodes || (notes.Len() > 0) != (c.agents == nil) {
-			t.Errorf("%s: %.1f s on %d nodes, want %.0f s on %d; notes: %q", name, p.NodeHours*3600, p.Hosts, c.seconds, c.nodes, &notes)
+		if math.Abs(p.NodeHours*3600-c.seconds) > 0.01 || p.Hosts != c.nodes {
+			t.Errorf("%s: %.1f s on %d nodes, want %.0f s on %d", name, p.NodeHours*3600, p.Hosts, c.seconds, c.nodes)
 		}
 	}
 }
@@ -163,5 +168,17 @@ func TestOneTaskOfAnArrayPaysItsShare(t *testing.T) {
 		if all[0].Waiting != 4 {
 			t.Errorf("%s has waited %.1f s, but three tasks shared 12 s", id, all[0].Waiting)
 		}
+	}
+}
+
+func TestJobsOnOneNodeAddUpToTheirPeriod(t *testing.T) {
+	q := Query{Client: tasksOnOneNode{}, Own: tasksOnOneNode{"slurm-8", "slurm-9"}}
+	all, err := q.Jobs(t.Context(), "8", "9")
+	if err != nil || len(all) != 2 || all[0].Waiting != 6 || all[1].Waiting != 6 {
+		t.Fatalf("two jobs shared 12 s: %+v, %v", all, err)
+	}
+	q.Client = waitsOn{"b": 1}
+	if p, err := q.Period(t.Context(), time.Unix(1, 0)); err != nil || math.Abs(p.NodeHours*3600-13) > 0.01 {
+		t.Errorf("with another job of 1 s: %+v, %v", p, err)
 	}
 }

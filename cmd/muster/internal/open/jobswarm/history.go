@@ -165,6 +165,19 @@ func readRecords(root, pattern string) (records []control.Record) {
 	return records
 }
 
+// mayHaveLostRecords reports whether prune may have removed a job that began after since, and was no larger than those that are left.
+func mayHaveLostRecords(kept []control.Record, since time.Time) bool {
+	largest, byJob := 0, map[string]int{}
+	for _, r := range kept {
+		if r.Began.Before(since) {
+			return false
+		}
+		byJob[r.Job]++
+		largest = max(largest, byJob[r.Job])
+	}
+	return len(kept)+largest > keptRecords
+}
+
 // Records answers like an agent: with the stages of q.Job and their nodes' records, or without a job with all stages and the
 // records from q.Since on.
 func (History) Records(_ context.Context, q control.RecordsRequest, each func(control.RecordsEvent)) error {
@@ -178,13 +191,15 @@ func (History) Records(_ context.Context, q control.RecordsRequest, each func(co
 	}
 	var e control.RecordsEvent
 	stages := map[string]control.Record{}
-	for _, r := range readRecords(root, pattern) {
+	records := readRecords(root, pattern)
+	isTruncated := !q.Since.IsZero() && mayHaveLostRecords(records, q.Since)
+	for _, r := range records {
 		if len(r.Hosts) > 0 && !stages[r.ID].Began.After(r.Began) {
 			stages[r.ID] = r
 		}
 		isInPeriod := !q.Since.IsZero() && !r.Began.Before(q.Since)
 		if q.Job != "" || isInPeriod {
-			e.Hosts = append(e.Hosts, control.HostRecords{Host: r.State.Host, Records: []control.Record{r}})
+			e.Hosts = append(e.Hosts, control.HostRecords{Host: r.State.Host, Records: []control.Record{r}, Truncated: isTruncated})
 		}
 	}
 	if len(stages) == 0 && q.Job != "" {

@@ -49,6 +49,23 @@ func TestBytesFromTheUsersCachesAreNotTheRegistrys(t *testing.T) {
 	}
 }
 
+func TestPeriodSaysThatTheHistoryWasPruned(t *testing.T) {
+	t.Setenv("XDG_STATE_HOME", t.TempDir())
+	since := time.Now().Add(-time.Minute)
+	for i, isTruncated := range []bool{false, false, true} {
+		runJob(fmt.Sprint("slurm-", i), keptRecords/3+i/2*10, 0)
+		c := report.NewCollector(since)
+		must(t, History{}.Records(t.Context(), control.RecordsRequest{Since: since}, func(e control.RecordsEvent) {
+			for _, h := range e.Hosts {
+				c.Add(h)
+			}
+		}))
+		if p := c.Period(0); p.Stages == 0 || (len(p.Truncated) > 0) != isTruncated {
+			t.Errorf("after job %d: %d stages, and %d nodes with a full history", i, p.Stages, len(p.Truncated))
+		}
+	}
+}
+
 func TestHistoryReportsNodesWithoutRecord(t *testing.T) {
 	t.Setenv("XDG_STATE_HOME", filepath.Join(t.TempDir(), "[state]"))
 	runJob("../slurm-7", 8, 1)
