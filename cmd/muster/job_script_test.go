@@ -10,9 +10,15 @@ import (
 )
 
 // Package jobspec has its own list of the flags that take no value, in musterSwitches.
-func TestJobScriptsMayUseEveryFlagOfRun(t *testing.T) {
+func TestJobScriptsMayUseEveryFlag(t *testing.T) {
+	for _, verb := range []string{"run", "mount", "pull"} {
+		readsEveryFlagOf(t, verb)
+	}
+}
+
+func readsEveryFlagOf(t *testing.T, verb string) {
 	root, file := new(app).command(), t.TempDir()+"/job.sh"
-	run, _, err := root.Find([]string{"run"})
+	run, _, err := root.Find([]string{verb})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -25,10 +31,10 @@ func TestJobScriptsMayUseEveryFlagOfRun(t *testing.T) {
 			if f.NoOptDefVal == "" {
 				flag += " value"
 			}
-			write(t, file, "#!/bin/sh\nmuster run "+flag+" localhost/app command")
+			write(t, file, "#!/bin/sh\nmuster "+verb+" "+flag+" localhost/app command")
 			refs, err := jobspec.Expand([]string{file}, func(string) {})
 			if err != nil || !slices.Equal(refs, []string{"localhost/app"}) {
-				t.Errorf("with %s, the images are %q: %v", flag, refs, err)
+				t.Errorf("with %s %s, the images are %q: %v", verb, flag, refs, err)
 			}
 		}
 	})

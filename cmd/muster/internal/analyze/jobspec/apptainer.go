@@ -46,6 +46,10 @@ func (r *scriptReader) apptainerStart(at place, c cmdline.Command) {
 	arg := c.ImageArg()
 	s := r.trace(r.apptainerImage(at, arg))
 	s.compressed = s.compressed || strings.HasPrefix(arg, "docker://")
+	_, hasOverlay := c.Value("overlay")
+	if hasOverlay || slices.ContainsFunc(c.Args[:c.Image], func(arg string) bool { return strings.Contains(arg, "image-src=") }) {
+		r.job.note("Overlays and image files that are bound into a container are not counted.")
+	}
 	if r.isOn(c, "unsquash") {
 		s.whole = true
 		r.job.note("With --unsquash, each container unpacks its image again; only one read per node is counted.")

@@ -18,7 +18,7 @@ func (r *scriptReader) build(at place, c cmdline.Command) {
 		r.job.skip("Line %d: what building from %.80q downloads is not counted.", at.line, definition)
 		return
 	}
-	base := baseImage(readDefinition(r.fileKey(r.file(at, definition))))
+	base := baseImage(readRegular(r.fileKey(r.file(at, definition))))
 	if base == "" {
 		r.job.skip("Line %d: what building from %.80q downloads is not counted.", at.line, definition)
 		r.write(at, c.Output, source{ref: unknown + "/" + c.Output, route: SharedFile})
@@ -28,8 +28,8 @@ func (r *scriptReader) build(at place, c cmdline.Command) {
 	r.convert(at, r.apptainerImage(at, base), c.Output)
 }
 
-// readDefinition returns "" for anything but a text file. Opening a pipe would block.
-func readDefinition(file string) string {
+// readRegular returns "" for anything but a text file. Opening a pipe would block.
+func readRegular(file string) string {
 	info, err := os.Stat(file)
 	if err != nil || !info.Mode().IsRegular() {
 		return ""

@@ -3,7 +3,6 @@ package jobspec
 import (
 	"cmp"
 	"fmt"
-	"maps"
 	"path"
 	"regexp"
 	"slices"
@@ -36,17 +35,13 @@ type scriptReader struct {
 	written      map[string]source // the files that the script pulls, builds or copies, by fileKey; pulled ones also by base name
 	containers   map[string]source // enroot's containers, by name
 	cached       map[string]bool   // the images that one node has pulled into a runtime's cache
+	searched     map[string]bool   // the words that have been looked up as scripts, with their directories
 	selections   map[string]bool   // the nodes that steps have asked for by name
 	inBackground map[string]int    // by image, the nodes of the steps that the script has not waited for yet
 	foreign      []foreignUse
 	scripts      []string  // other scripts that this script runs
 	named        []mention // words that look like images, in commands that were not understood
 	instances    []options // the options of each "flux batch" and "flux alloc" command
-}
-
-type mention struct {
-	line uint
-	ref  string
 }
 
 func newScriptReader(j *Job, components []options) *scriptReader {
@@ -58,6 +53,7 @@ func newScriptReader(j *Job, components []options) *scriptReader {
 	return &scriptReader{
 		job: j, shell: sh, components: components, inBackground: map[string]int{},
 		written: map[string]source{}, containers: map[string]source{}, cached: map[string]bool{}, selections: map[string]bool{},
+		searched: map[string]bool{},
 	}
 }
 
@@ -65,25 +61,11 @@ func (r *scriptReader) read(text string) error {
 	err := r.shell.commands(text, func(c command) { r.command(place{line: c.line, nodes: maxNodes}, c) })
 	r.adoptInstance()
 	r.countForeignUses()
-	for _, m := range r.named {
-		same := func(name string) bool { return path.Base(name) == path.Base(m.ref) } // perhaps seen from another directory
-		counted := slices.ContainsFunc(r.job.Images, func(i Image) bool { return same(i.Ref) })
-		if !counted && !slices.ContainsFunc(slices.Collect(maps.Keys(r.written)), same) {
-			r.job.skip("Line %d names %.80q in a command that is not understood; it is not counted.", m.line, m.ref)
-		}
-	}
-	for _, name := range slices.Sorted(maps.Keys(r.shell.unused)) {
-		if startsContainer.MatchString(r.shell.unused[name]) {
-			r.job.skip("The command in $%.40s is left to another program; its container is not counted.", name)
-		}
-	}
+	r.noteUnfollowed()
 	for _, image := range r.job.Images {
 		if image.isPulled && !image.isStarted {
 			r.job.note(fmt.Sprintf("The script pulls %.80q, but no command is seen to start it; one start is assumed where it is pulled.", image.Ref))
 		}
-	}
-	if len(r.scripts) > 0 {
-		r.job.skip("Other scripts are not read, so containers that they start are not counted: %.200s.", strings.Join(r.scripts, ", "))
 	}
 	return err
 }
@@ -156,6 +138,7 @@ func (r *scriptReader) command(at place, c command) {
 		case name == "srun", word == ":" && launched:
 			o := options{}
 			words = o.read(words)
+			r.addPyxisDefaults(o)
 			outer.flow = at.flow // parallel and xargs repeat the step
 			at = r.step(outer, o)
 			at = r.launch(at, r.withoutImpliedNodes(o))
@@ -263,38 +246,6 @@ func (r *scriptReader) nested(at place, text string) {
 	}
 }
 
-// otherWord reports a word outside any container that may start one.
-func (r *scriptReader) otherWord(at place, word string, isProgram bool) {
-	switch {
-	case slices.Contains(unread, word) || isProgram && slices.Contains(unread, path.Base(word)):
-		r.skipProgram(at, path.Base(word))
-	case startsContainer.MatchString(word):
-		r.job.skip("Line %d: a command in quotes is not understood; containers that it starts are not counted.", at.line)
-	case isProgram && isUnknown(word):
-		r.job.skip("Line %d: %s is only known when the script runs; a container that it starts is not counted.", at.line, describe(word))
-	case looksLikeImage(word):
-		r.mention(at, word)
-	case strings.HasSuffix(word, ".sh"):
-		r.otherScript(word)
-	}
-}
-
-// mention remembers the words that look like images. Those that no other command starts are reported.
-func (r *scriptReader) mention(at place, words ...string) {
-	for _, word := range words {
-		if looksLikeImage(word) && len(r.named) < maxImages {
-			r.named = append(r.named, mention{at.line, normalizeRef(word)})
-		}
-	}
-}
-
-func (r *scriptReader) otherScript(name string) {
-	const most = 20
-	if len(r.scripts) < most && !strings.HasPrefix(name, "-") && !slices.Contains(r.scripts, path.Base(name)) {
-		r.scripts = append(r.scripts, path.Base(name))
-	}
-}
-
 // isUnknown reports whether a word is nothing but a variable or a substitution without a known value.
 func isUnknown(word string) bool {
 	return strings.HasPrefix(word, "$") && !strings.ContainsAny(word, "/.:")
@@ -309,8 +260,4 @@ func describe(unknownWord string) string {
 
 func isSIF(word string) bool {
 	return strings.HasSuffix(word, ".sif") || strings.HasSuffix(word, ".simg")
-}
-
-func looksLikeImage(word string) bool {
-	return strings.HasPrefix(word, "docker://") || strings.HasPrefix(word, "oras://") || isSIF(word)
 }

@@ -54,6 +54,15 @@ func (r *scriptReader) enrootImport(at place, uri, file string) {
 	r.convert(at, normalizeRef(uri), file)
 }
 
+// addPyxisDefaults adds the options that the script's variables give to a step without an image of its own.
+func (r *scriptReader) addPyxisDefaults(o options) {
+	for option, variable := range map[string]string{"container-image": "PYXIS_CONTAINER_IMAGE", "container-name": "PYXIS_CONTAINER_NAME"} {
+		if value := strings.Join(r.shell.vars[variable], " "); value != "" && o[option]+o["image"] == "" {
+			o[option] = value
+		}
+	}
+}
+
 // pyxis counts the image of a step. Each step unpacks it again on each node, unless it names a container that exists.
 func (r *scriptReader) pyxis(at place, o options) {
 	name, _, _ := strings.Cut(o["container-name"], ":")

@@ -9,10 +9,10 @@ import (
 	"github.com/muster-hpc/muster/cmd/muster/internal/config"
 )
 
-// musterSwitches returns the flags of "muster run" that do not take the next word as their value. A test of that command checks that the
-// list is complete.
+// musterSwitches returns the flags that do not take the next word as their value. A test of the commands checks that the list is
+// complete.
 var musterSwitches = sync.OnceValue(func() []string {
-	names := strings.Fields(`entry help no-rank quiet read-only require-lazy tty`)
+	names := strings.Fields(`entry force help json no-rank quiet raw read-only require-lazy squashfs tty`)
 	for _, s := range config.Settings(new(config.Config)) {
 		if s.Value.Kind() == reflect.Bool {
 			names = append(names, s.Flag())
@@ -21,25 +21,48 @@ var musterSwitches = sync.OnceValue(func() []string {
 	return names
 })
 
-const musterShortSwitches = "hqt"
+const musterShortSwitches = "Fhqt"
 
-// muster parses the arguments of a muster command. For "muster run", it adds the image and returns the words after the image.
+// muster adds the image of a muster command, and returns the words that the command may run.
 func (r *scriptReader) muster(at place, args []string) (place, []string) {
 	rest := skipMusterFlags(args)
-	if len(rest) == 0 || rest[0] != "run" {
+	if len(rest) == 0 || !slices.Contains([]string{"run", "mount", "pull", "stage", "prestage"}, rest[0]) {
 		return at, args
 	}
-	rest = skipMusterFlags(rest[1:])
-	if len(rest) == 0 {
-		return at, nil
+	verb, rest := rest[0], skipMusterFlags(rest[1:])
+	switch {
+	case len(rest) == 0:
+	case verb == "pull":
+		r.musterPull(at, rest[0], skipMusterFlags(rest[1:]))
+	case verb == "stage" || verb == "prestage":
+		r.job.skip("Line %d: what 'muster %s' fetches is counted only where a command starts it.", at.line, verb)
+	case strings.Contains(rest[0], "$"):
+		r.job.skip("Line %d: the image of 'muster %s' is only known at run time, and is not counted.", at.line, verb)
+	default:
+		s := r.trace(r.imageName(at, normalizeRef(rest[0])))
+		r.use(at, s)
+		if dir := skipMusterFlags(rest[1:]); verb == "mount" && len(dir) > 0 {
+			r.write(at, dir[0], s)
+		}
 	}
-	if strings.Contains(rest[0], "$") {
-		r.job.skip("Line %d: the image of 'muster run' is only known at run time, and is not counted.", at.line)
-	} else {
-		r.use(at, r.trace(r.imageName(at, normalizeRef(rest[0]))))
+	if len(rest) == 0 || verb != "run" {
+		return at, nil
 	}
 	at.container = true
 	return at, rest[1:]
+}
+
+// musterPull follows "muster pull", which takes its image and its file in either order.
+func (r *scriptReader) musterPull(at place, image string, rest []string) {
+	file := pulledName(image)
+	switch {
+	case len(rest) == 0:
+	case strings.Contains(rest[0], "://"):
+		image, file = rest[0], image
+	default:
+		file = rest[0]
+	}
+	r.convert(at, r.imageName(at, normalizeRef(image)), file)
 }
 
 func skipMusterFlags(args []string) []string {

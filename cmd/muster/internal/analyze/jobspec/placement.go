@@ -84,6 +84,8 @@ func (r *scriptReader) behind(at place, program string, args []string) place {
 
 var perNodeOption = regexp.MustCompile(`(?:^| )--?(?:npernode|ppn|perhost|N)[ =](\d+)|ppr:(\d+):node`)
 
+var roundRobinOption = regexp.MustCompile(`(?:^| )--?(?:map-by[ =]node|bynode|pernode|rr)\b`)
+
 // launcherOptions returns the arguments of an MPI launcher that precede the container runtime.
 func launcherOptions(args []string) []string {
 	isRuntime := func(arg string) bool {
@@ -120,9 +122,11 @@ func (at place) onHosts(program string, options []string) place {
 
 // ranksPerNode returns how many ranks an MPI launcher puts on a node, or 0 if that is unknown.
 func (r *scriptReader) ranksPerNode(args []string) int {
-	text := r.components[0]["ntasks-per-node"]
-	if m := perNodeOption.FindStringSubmatch(strings.Join(launcherOptions(args), " ")); m != nil {
+	text, options := r.components[0]["ntasks-per-node"], strings.Join(launcherOptions(args), " ")
+	if m := perNodeOption.FindStringSubmatch(options); m != nil {
 		text = m[1] + m[2]
+	} else if roundRobinOption.MatchString(options) {
+		return 1
 	}
 	ranks, _ := strconv.Atoi(text)
 	return ranks

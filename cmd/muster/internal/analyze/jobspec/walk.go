@@ -111,7 +111,7 @@ func (w walker) walk(node syntax.Node, f flow) {
 		if len(n.Args) == 0 {
 			assigns = n.Assigns
 		} else {
-			w.call(command{line: n.Pos().Line(), words: w.fields(n.Args...), flow: f})
+			w.callWith(n.Assigns, command{line: n.Pos().Line(), words: w.fields(n.Args...), flow: f})
 		}
 	}
 	syntax.Walk(node, func(child syntax.Node) bool {
@@ -131,6 +131,29 @@ func (w walker) affords(bytes int) bool { return *w.budget-bytes > maxScript }
 // length is what reading a node again takes from the budget.
 func length(n syntax.Node) int { return max(256, int(n.End().Offset())-int(n.Pos().Offset())) }
 
+// callWith is call for a command that assignments precede, which last only as long as the command.
+func (w walker) callWith(assigns []*syntax.Assign, c command) {
+	hidden := map[string][]string{}
+	for _, a := range assigns {
+		hidden[a.Name.Value] = w.vars[a.Name.Value]
+	}
+	for _, a := range assigns {
+		w.assign(a, false)
+	}
+	w.call(c)
+	w.restore(hidden)
+}
+
+// restore gives variables their earlier values, or unsets those that had none.
+func (w walker) restore(hidden map[string][]string) {
+	for name, value := range hidden {
+		w.vars[name] = value
+		if value == nil {
+			delete(w.vars, name)
+		}
+	}
+}
+
 // call visits a command, or the commands of the function that it names.
 func (w walker) call(c command) {
 	if len(c.words) == 0 {
@@ -142,8 +165,11 @@ func (w walker) call(c command) {
 		w.called[name] = false
 		w.visit(c)
 		w.changeDir(c.words)
-		if name == "shift" {
+		switch name {
+		case "shift":
 			w.shift(c)
+		case "unset":
+			w.unset(c)
 		}
 		return
 	}
@@ -159,12 +185,7 @@ func (w walker) call(c command) {
 func (w walker) function(body *syntax.Stmt, f flow) {
 	w.hidden = map[string][]string{}
 	w.walk(body, f)
-	for name, value := range w.hidden {
-		w.vars[name] = value
-		if value == nil {
-			delete(w.vars, name)
-		}
-	}
+	w.restore(w.hidden)
 }
 
 func declaresLocals(n *syntax.DeclClause) bool {
@@ -189,6 +210,16 @@ func (w walker) declareLocals(n *syntax.DeclClause, f flow) {
 			w.vars[a.Name.Value] = nil
 		}
 		w.assign(a, f.conditional && isRepeated)
+	}
+}
+
+// unset empties variables, unless the command may not run.
+func (w walker) unset(c command) {
+	if c.conditional || slices.Contains(c.words, "-f") {
+		return
+	}
+	for _, name := range c.words[1:] {
+		w.vars[name] = nil
 	}
 }
 

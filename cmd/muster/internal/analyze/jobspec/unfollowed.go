@@ -1,0 +1,125 @@
+package jobspec
+
+import (
+	"maps"
+	"os"
+	"path"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strings"
+)
+
+// maxSearched bounds the words that are looked up as scripts.
+const maxSearched = 2000
+
+var (
+	namesRuntime = regexp.MustCompile(`\b(apptainer|singularity|docker|podman|enroot|shifter|sarus|ch-run|muster)\b|--(container-)?image\b`)
+	// inRegistry matches a name with a host and a tag or digest.
+	inRegistry = regexp.MustCompile(`^(localhost|[\w-]+(\.[\w-]+)+)(:\d+)?[/#][a-z0-9][a-z0-9._/-]*(:\w[\w.-]*|@sha256:\w+)$`)
+)
+
+func looksLikeImage(word string) bool {
+	return strings.HasPrefix(word, "docker://") || strings.HasPrefix(word, "oras://") || isSIF(word)
+}
+
+// mayBeImage is like looksLikeImage, and also holds for names that Apptainer does not take as they are.
+func mayBeImage(word string) bool {
+	return looksLikeImage(word) || strings.HasSuffix(word, ".sqsh") || inRegistry.MatchString(word)
+}
+
+// valueOf returns what follows the name in NAME=VALUE or --name=VALUE, and any other word unchanged.
+func valueOf(word string) string { return word[strings.LastIndexByte(word, '=')+1:] }
+
+type mention struct {
+	line uint
+	ref  string
+}
+
+// otherWord reports a word outside any container that may start one.
+func (r *scriptReader) otherWord(at place, word string, isProgram bool) {
+	switch {
+	case slices.Contains(unread, word) || isProgram && slices.Contains(unread, path.Base(word)):
+		r.skipProgram(at, path.Base(word))
+	case startsContainer.MatchString(word):
+		r.job.skip("Line %d: a command in quotes is not understood; containers that it starts are not counted.", at.line)
+	case isProgram && isUnknown(word):
+		r.job.skip("Line %d: %s is only known when the script runs; a container that it starts is not counted.", at.line, describe(word))
+	case mayBeImage(valueOf(word)):
+		r.mention(at, word)
+	case strings.HasSuffix(word, ".sh") || r.mayStartContainers(word):
+		r.otherScript(word)
+	}
+}
+
+// mayStartContainers reports whether a word names an existing script that mentions a container runtime.
+func (r *scriptReader) mayStartContainers(word string) bool {
+	isName := word != "" && word[0] != '-' && !strings.ContainsAny(word, "$ =")
+	key := r.shell.dir + " " + word
+	if !isName || r.searched[key] || len(r.searched) >= maxSearched {
+		return false
+	}
+	r.searched[key] = true
+	files := []string{word}
+	if strings.IndexAny(word, "/~") != 0 {
+		files = []string{path.Join(r.shell.pwd(), word)}
+	}
+	if !strings.Contains(word, "/") {
+		for _, dir := range filepath.SplitList(r.shell.getenv("PATH")) {
+			files = append(files, path.Join(dir, word))
+		}
+	}
+	for _, name := range files {
+		file := r.fileKey(name)
+		info, err := os.Stat(file)
+		if err != nil || info.IsDir() || info.Size() > maxScript {
+			continue
+		}
+		text := readRegular(file)
+		isScript := strings.HasPrefix(text, "#!") || path.Ext(file) == ".py"
+		return isScript && namesRuntime.MatchString(text)
+	}
+	return false
+}
+
+// mention remembers the words that look like images. Those that no other command starts are reported.
+func (r *scriptReader) mention(at place, words ...string) {
+	for _, word := range words {
+		if mayBeImage(valueOf(word)) && len(r.named) < maxImages {
+			r.named = append(r.named, mention{at.line, normalizeRef(valueOf(word))})
+		}
+	}
+}
+
+func (r *scriptReader) otherScript(name string) {
+	const most = 20
+	if len(r.scripts) < most && !strings.HasPrefix(name, "-") && !slices.Contains(r.scripts, path.Base(name)) {
+		r.scripts = append(r.scripts, path.Base(name))
+	}
+}
+
+// isCounted reports whether the script is seen to start or write an image, perhaps from another directory.
+func (r *scriptReader) isCounted(ref string) bool {
+	same := func(name string) bool { return path.Base(name) == path.Base(ref) }
+	return slices.ContainsFunc(r.job.Images, func(i Image) bool { return same(i.Ref) }) || slices.ContainsFunc(slices.Collect(maps.Keys(r.written)), same)
+}
+
+// noteUnfollowed notes the images, commands and scripts that the script has only named.
+func (r *scriptReader) noteUnfollowed() {
+	for _, m := range r.named {
+		if !r.isCounted(m.ref) {
+			r.job.skip("Line %d names %.80q in a command that is not understood; it is not counted.", m.line, m.ref)
+		}
+	}
+	for _, name := range slices.Sorted(maps.Keys(r.shell.unused)) {
+		switch value := r.shell.unused[name]; {
+		case startsContainer.MatchString(value):
+			r.job.skip("The command in $%.40s is left to another program; its container is not counted.", name)
+		case len(r.job.Notes) <= maxNotes && mayBeImage(value) && !r.isCounted(normalizeRef(value)):
+			r.job.skip("No command is seen to start the image in $%.40s, so it is not counted.", name)
+		}
+	}
+	if len(r.scripts) > 0 {
+		r.job.skip("Other scripts are not read, so containers that they start are not counted: %.200s.", strings.Join(r.scripts, ", "))
+	}
+}
