@@ -212,9 +212,13 @@ func WriteEvents(w io.Writer, events []Event) error {
 // kubelet's events for pulls that muster has reported too.
 func Usable(events []Event) []Event {
 	return slices.DeleteFunc(withoutDuplicates(events), func(e Event) bool {
-		isAtypical := strings.HasSuffix(e.Run, runmark.FromPeers) || strings.HasSuffix(e.Run, runmark.Disrupted)
-		return e.cached() || e.Concurrent > 1 || e.Strategy == conversion || isAtypical
+		return e.cached() || e.isDelayed() || strings.HasSuffix(e.Run, runmark.FromPeers)
 	})
+}
+
+// isDelayed reports whether an event's time includes more than one undisturbed start.
+func (e Event) isDelayed() bool {
+	return e.Concurrent > 1 || e.Strategy == conversion || strings.HasSuffix(e.Run, runmark.Disrupted)
 }
 
 func (e Event) cached() bool {

@@ -263,7 +263,7 @@ func rates(m *Model, events []Event) Range {
 func warmStarts(events []Event) Range {
 	var all []float64
 	for _, e := range events {
-		if byMuster(e.Strategy) && e.cached() && e.Concurrent <= 1 {
+		if byMuster(e.Strategy) && e.cached() && !e.isDelayed() {
 			all = append(all, e.Pull)
 		}
 	}
