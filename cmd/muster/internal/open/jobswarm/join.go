@@ -126,13 +126,12 @@ func Join(ctx context.Context, j Options, q control.StageRequest, o image.Option
 	recorder.Records = func(time.Duration) []control.Record { return j.recordsOf(m, *fallback.Load()) }
 	o.OnReadWait = recorder.ReadWait
 	img, err := m.Open(opening, q, o)
-	answer, isAnswer := errors.AsType[*control.Error](err)
-	waitedThroughOutage := isAnswer && answer.Code == control.CodeUnreachable
+	_, stageFailed := errors.AsType[*control.Error](err)
 	ranFromCache := err != nil && ctx.Err() != nil && j.isInBackground() // the other nodes' records name this one
 	if ranFromCache {
 		recorder.Records = func(time.Duration) []control.Record { return asMounted(j.recordsOf(m, "")) }
 	}
-	if waitedThroughOutage || ranFromCache {
+	if stageFailed || ranFromCache {
 		lifecycle.WaitBriefly(recorder.Save)
 	}
 	if err != nil {
