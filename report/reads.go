@@ -180,7 +180,7 @@ func readDelay(r *Report, by route) []Delay {
 		return []Delay{d}
 	case sourcePeers:
 		d.Kind = CauseParent
-		d.Remedy = "ask the administrator to check the network links and the load of the job's nodes"
+		d.Remedy = "ask the administrator to check the network links and the load of the job's nodes, and of others that had the image"
 	default:
 		d.Remedy = slowSourceRemedy(originOf(r.Image))
 	}

@@ -72,5 +72,5 @@ func abandonedSender(hosts []Host, seconds float64) (sender string) {
 }
 
 func slowSenderCause(node string) string {
-	return "node " + node + " sent data slowly to the other nodes"
+	return "the link between node " + node + " and the other nodes was slow" // lost acknowledgments slow a sender too
 }

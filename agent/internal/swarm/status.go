@@ -62,7 +62,7 @@ func (j *Job) whyNotShared() string {
 	peersSufficed := j.Progress.FromPeers.Load() > 0 && !j.Session.ExceedsShare()
 	switch {
 	case busy != "":
-		return fmt.Sprintf("node %s has downloaded data that node %s may have, because that node has recently been too busy or too slow to reach; "+
+		return fmt.Sprintf("node %s has downloaded data that node %s may have, because %[2]s has recently been too busy or too slow to reach; "+
 			"stage the image beforehand, or ask the administrator about their links, agent.busy-cpu and agent.serve-others", j.swarm.o.Name, busy)
 	case isolation != "" && j.Progress.Cached.Load() < j.Session.Plan.Size && !peersSufficed:
 		return isolation

@@ -140,6 +140,8 @@ func (r *Result) advice() string {
 		return "Start the job with muster. It needs no preparation, because the index exists already."
 	case !indexHelps && locationHelps && r.Indexes.HasLocation:
 		return "Start the job with muster. Later starts on new nodes use the index and the profile that the first leaves in index.location."
+	case indexHelps && first >= plain:
+		return "muster helps only if the image has an index. If 'muster preflight IMAGE' finds none, run 'muster index push IMAGE'."
 	case indexHelps:
 		return "Start the job with muster. If 'muster preflight IMAGE' finds no index, first run 'muster index push IMAGE'."
 	case locationHelps:
