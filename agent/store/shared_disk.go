@@ -414,12 +414,12 @@ func (s *Store) GrowAsOnEmptyDisk(size, taken int64) bool {
 func withMetadata(size int64) int64 { return size + max(size/8, minWindow) }
 
 // DiskShortage returns how many bytes of other files keep an agent's store from holding some layers, even after eviction. It is 0 if the
-// quota would refuse the layers anyway.
-func (s *Store) DiskShortage(layers []ztoc.BlobRef) int64 {
+// quota would refuse the layers anyway. The margin is for metadata, and for others who write to the disk.
+func (s *Store) DiskShortage(layers []ztoc.BlobRef) (withMargin, least int64) {
 	size, free := s.diskSpace()
 	fitsBesideFullQuota := s.Quota()+withMetadata(totalSize(layers))+fullDiskRoom <= s.Used()+free
 	if s.sharesDisk || size == 0 || fitsBesideFullQuota {
-		return 0
+		return 0, 0
 	}
 	need := totalSize(slices.DeleteFunc(slices.Clone(layers), s.hasReservation))
 	taken, _ := s.withPinned(s.lockedSpace(nil)) // after an error eviction fails too
@@ -427,9 +427,10 @@ func (s *Store) DiskShortage(layers []ztoc.BlobRef) int64 {
 	growsAlone := need > s.Quota() && s.WouldFitOnEmptyDisk(need) // other images give way only once it is within the quota
 	isAllowed := fitsBeside || growsAlone
 	if need == 0 || !isAllowed {
-		return 0
+		return 0, 0
 	}
-	return max(0, taken+withMetadata(need)+fullDiskRoom-s.Used()-free)
+	lacking := taken - s.Used() - free
+	return max(0, lacking+withMetadata(need)+fullDiskRoom), max(0, lacking+need)
 }
 
 // UserStores lists the users' stores in /var/tmp, if that is on this store's disk.

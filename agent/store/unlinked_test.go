@@ -96,7 +96,7 @@ func TestDiskShortageCountsWhatIsReservedButNotDownloaded(t *testing.T) {
 	running, err := s.Reserve([]ztoc.BlobRef{{Digest: ztoc.DigestOf([]byte("a")), Size: 135 << 20}})
 	must(t, err)
 	defer running.Release()
-	if short := s.DiskShortage([]ztoc.BlobRef{{Digest: ztoc.DigestOf([]byte("b")), Size: 30 << 20}}); short < 5<<20 {
+	if short, _ := s.DiskShortage([]ztoc.BlobRef{{Digest: ztoc.DigestOf([]byte("b")), Size: 30 << 20}}); short < 5<<20 {
 		t.Errorf("30 MiB beside 135, with 160 free: %d bytes short", short)
 	}
 }
@@ -113,12 +113,12 @@ func TestNoDiskShortageForWhatTheQuotaRefuses(t *testing.T) {
 	must(t, err)
 	defer running.Release()
 	for mib, isShort := range map[int64]bool{10: false, 70: true, 120: false, 130: false} { // 120 is the running job's
-		if short := s.DiskShortage(layer(mib)); short > 0 != isShort {
+		if short, _ := s.DiskShortage(layer(mib)); short > 0 != isShort {
 			t.Errorf("%d MiB beside 120, with 200 free: %d bytes short", mib, short)
 		}
 	}
 	s.quota.Store(130 << 20)
-	if short := s.DiskShortage(layer(36)); short > 0 || !s.GrowFor(36<<20, 121<<20-1<<19) {
+	if short, _ := s.DiskShortage(layer(36)); short > 0 || !s.GrowFor(36<<20, 121<<20-1<<19) {
 		t.Errorf("%d bytes short, and the quota stays at %d", short, s.Quota())
 	}
 }

@@ -3,6 +3,7 @@ package e2e
 import (
 	"errors"
 	"fmt"
+	"math/rand/v2"
 	"os"
 	"os/exec"
 	"slices"
@@ -222,6 +223,28 @@ func TestUsersCachesShrinkOnceOtherFilesFillTheDisk(t *testing.T) {
 	eventually(t, "a quarter of the disk is free", func() bool { return usedPercent() <= 75 })
 	if layers, _ := admin.sh("find " + disk + " -path '*/blobs/*' -size +20M"); strings.TrimSpace(layers) == "" {
 		t.Error("no user's layer has stayed")
+	}
+}
+
+// The cache is larger than the job's image, but smaller than the margin that the agent would like to leave.
+func TestSmallIdleCacheGivesWayOnAFullDisk(t *testing.T) {
+	t.Parallel()
+	admin := newHost(t, 0)
+	disk := newVarTmp(t, admin)
+	user := newHost(t, 61000)
+	user.store = fmt.Sprint(disk, "/muster-", user.user)
+	user.must("index", "create", made(t, "idle-cache0", bigImage(40)))
+	n := startAgentOn(t, admin, disk)
+	if out, err := admin.sh("fallocate -l $(($(df --output=avail -B1 " + disk + " | tail -1) - 1000000)) " + disk + "/other"); err != nil {
+		t.Fatal(out, err)
+	}
+	data := make([]byte, 16<<20)
+	_, _ = rand.NewChaCha8([32]byte{}).Read(data)
+	small := made(t, "full-disk-job", images.Image{Layers: []images.Blob{images.Layer(images.File("data", string(data)))}})
+	n.must("stage", small, "--job", "j", "--uid", "61009", "--ready", "complete")
+	n.must("unstage", "j")
+	if layers, _ := admin.sh("find " + user.store + "/blobs -size +20M"); strings.TrimSpace(layers) != "" {
+		t.Errorf("the disk was not full, since %s has stayed", layers)
 	}
 }
 

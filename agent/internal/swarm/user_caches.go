@@ -96,14 +96,16 @@ func allocatedIn(dir string, filesLeft int) (bytes int64) {
 // all would not be enough.
 func (s *space) evictUserCaches(blobs []ztoc.BlobRef) {
 	sw := s.job.swarm
-	shortage := func() int64 { return sw.o.Store.DiskShortage(blobs) }
 	q := s.job.Request()
 	readsOwnCache := q.OwnCopy != "" || q.ForCopy // which might be evicted
 	isJobsCommand := q.Leased && !hasDefaultName(q) && !readsOwnCache && !s.job.pacer.schedule().OnDemand
 	isForJob := s.isVital() || isJobsCommand
 	isNeededNow := isForJob && s.job.Claimed() && s.job.traits().reservesSpace
 	timeLeft := userEvictionTimeout - s.evictingTook
-	if sw.o.TrimUserCache == nil || !isNeededNow || timeLeft <= 0 || shortage() == 0 {
+	if sw.o.TrimUserCache == nil || !isNeededNow || timeLeft <= 0 {
+		return
+	}
+	if short, _ := sw.o.Store.DiskShortage(blobs); short == 0 {
 		return
 	}
 	began := time.Now()
@@ -116,8 +118,8 @@ func (s *space) evictUserCaches(blobs []ztoc.BlobRef) {
 		most += c.size
 	}
 	for _, c := range caches {
-		short := shortage()
-		if short == 0 || short > most || ctx.Err() != nil {
+		short, least := sw.o.Store.DiskShortage(blobs)
+		if short == 0 || least > most || ctx.Err() != nil {
 			return
 		}
 		most -= c.size
