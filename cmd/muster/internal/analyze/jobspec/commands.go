@@ -16,7 +16,7 @@ var (
 	// inert programs never run their arguments.
 	inert = strings.Fields(`echo printf module ml spack which type test [ ls cd pushd mkdir rm chmod grep export`)
 	// unread programs start containers in ways that this package does not follow.
-	unread = strings.Fields(`shifterimg ch-run udocker nextflow snakemake cwltool
+	unread = strings.Fields(`shifterimg ch-run ch-image ch-convert cotainr udocker nextflow snakemake cwltool
 		miniwdl toil-cwl-runner toil-wdl-runner sbatch qsub bsub`)
 	copiers     = strings.Fields(`cp mv ln rsync sbcast`)
 	downloaders = strings.Fields(`wget curl aws gsutil gcloud azcopy rclone s5cmd scp`)
