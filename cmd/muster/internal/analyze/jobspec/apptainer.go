@@ -113,7 +113,7 @@ func (r *scriptReader) pull(at place, c cmdline.Command) {
 
 // pulledName is the file that "apptainer pull" writes by default.
 func pulledName(source string) string {
-	if strings.HasPrefix(source, "http") {
+	if strings.HasPrefix(source, "http://") || strings.HasPrefix(source, "https://") {
 		return path.Base(source)
 	}
 	name, tag, _ := strings.Cut(path.Base(source), ":")

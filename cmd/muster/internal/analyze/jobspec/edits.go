@@ -52,10 +52,12 @@ func (sh *shell) edit(value string, p *syntax.ParamExp) string {
 	return edited
 }
 
+var nestedBracket = regexp.MustCompile(`\[[^]]*\[`)
+
 // isSupportedGlob reports whether package expand can match a pattern. It ignores or panics on others, such as most character classes.
 func isSupportedGlob(glob string) bool {
 	expression, err := pattern.Regexp(glob, 0)
-	if err != nil || strings.Count(glob, "[") > 1 {
+	if err != nil || nestedBracket.MatchString(glob) {
 		return false
 	}
 	_, err = regexp.Compile(expression)

@@ -12,7 +12,7 @@ func editScript() (script string) {
 	for _, value := range []string{"r.io/team/app:1.2", "/images/a.b.sif", "docker://a:1", "aaa"} {
 		script += "V=" + value + "; S=.sif\n"
 		for _, op := range []string{"#", "##", "%", "%%", "/", "//"} {
-			for _, pattern := range []string{"a", "*a", "a*", `\/`, "*:", ":*", ".*", "[:.]", "?", "$S", `"$S"`, `"*"`, "#a", "%a", "docker:", "[^[:alnum:]]", "[[:alnum:]_]", "[![:space:]]*", "[!a-z]", "[z-a]"} {
+			for _, pattern := range []string{"a", "*a", "a*", `\/`, "*:", ":*", ".*", "[:.]", "?", "$S", `"$S"`, `"*"`, "#a", "%a", "docker:", "[^[:alnum:]]", "[[:alnum:]_]", "[![:space:]]*", "[!a-z]", "[z-a]", "[a-z][a-z]"} {
 				script += "echo x${V" + op + pattern + "}\n"
 				if op[0] == '/' {
 					script += "echo x${V" + op + pattern + "/_}\n"
@@ -39,7 +39,7 @@ func TestEditsLikeBash(t *testing.T) {
 		}
 		want = want[1:]
 	})
-	if all := strings.Count(editScript(), "echo"); err != nil || 2*known < all {
+	if all := strings.Count(editScript(), "echo"); err != nil || 3*known < 2*all {
 		t.Errorf("%d of %d are known, %v", known, all, err)
 	}
 }

@@ -1,6 +1,7 @@
 package jobspec
 
 import (
+	"path"
 	"reflect"
 	"slices"
 	"strings"
@@ -41,8 +42,8 @@ func (r *scriptReader) muster(at place, args []string) (place, []string) {
 	default:
 		s := r.trace(r.imageName(at, normalizeRef(rest[0])))
 		r.use(at, s)
-		if dir := skipMusterFlags(rest[1:]); verb == "mount" && len(dir) > 0 {
-			r.write(at, dir[0], s)
+		if verb == "mount" {
+			r.mountOn(at, skipMusterFlags(rest[1:]), s)
 		}
 	}
 	if len(rest) == 0 || verb != "run" {
@@ -50,6 +51,14 @@ func (r *scriptReader) muster(at place, args []string) (place, []string) {
 	}
 	at.container = true
 	return at, rest[1:]
+}
+
+// mountOn lets the directory that args begin with stand for an image, and also the file that --squashfs puts there.
+func (r *scriptReader) mountOn(at place, args []string, s source) {
+	if len(args) > 0 && !strings.Contains(args[0], unknown) {
+		r.write(at, args[0], s)
+		r.write(at, path.Join(args[0], "image.sqsh"), s)
+	}
 }
 
 // musterPull follows "muster pull", which takes its image and its file in either order.

@@ -1,6 +1,7 @@
 package jobspec
 
 import (
+	"cmp"
 	"maps"
 	"os"
 	"path"
@@ -10,8 +11,11 @@ import (
 	"strings"
 )
 
-// maxSearched bounds the words that are looked up as scripts.
-const maxSearched = 2000
+// Limits of the search for other scripts.
+const (
+	maxSearched = 2000 // words
+	maxPathDirs = 64
+)
 
 var (
 	namesRuntime = regexp.MustCompile(`\b(apptainer|singularity|docker|podman|enroot|shifter|sarus|ch-run|muster)\b|--(container-)?image\b`)
@@ -65,21 +69,33 @@ func (r *scriptReader) mayStartContainers(word string) bool {
 		files = []string{path.Join(r.shell.pwd(), word)}
 	}
 	if !strings.Contains(word, "/") {
-		for _, dir := range filepath.SplitList(r.shell.getenv("PATH")) {
+		dirs := filepath.SplitList(cmp.Or(strings.Join(r.shell.vars["PATH"], " "), r.shell.getenv("PATH")))
+		for _, dir := range dirs[:min(len(dirs), maxPathDirs)] {
 			files = append(files, path.Join(dir, word))
 		}
 	}
 	for _, name := range files {
 		file := r.fileKey(name)
 		info, err := os.Stat(file)
-		if err != nil || info.IsDir() || info.Size() > maxScript {
+		if err != nil || !info.Mode().IsRegular() {
 			continue
 		}
-		text := readRegular(file)
-		isScript := strings.HasPrefix(text, "#!") || path.Ext(file) == ".py"
-		return isScript && namesRuntime.MatchString(text)
+		hasScriptsSize := info.Size() > 0 && info.Size() <= maxScript // reads of /proc's empty files may block
+		return hasScriptsSize && isScriptFile(file) && namesRuntime.MatchString(readRegular(file))
 	}
 	return false
+}
+
+// isScriptFile reports whether a regular file is for Python or begins with "#!".
+func isScriptFile(file string) bool {
+	f, err := os.Open(file)
+	if err != nil {
+		return false
+	}
+	defer f.Close()
+	var start [2]byte
+	_, _ = f.Read(start[:]) // an error leaves it empty
+	return string(start[:]) == "#!" || path.Ext(file) == ".py"
 }
 
 // mention remembers the words that look like images. Those that no other command starts are reported.

@@ -19,6 +19,7 @@ func TestNotesScriptsThatMayStartContainers(t *testing.T) {
 	}
 	for command, want := range map[string]string{
 		"srun ./run-app x": "run-app", "cd /; mpirun -np 8 run-app": "run-app", "python launch.py": "launch.py", "./solve notes": "",
+		"cd /; PATH=/none; run-app": "", "export PATH=$PWD:/none; cd /; run-app": "run-app",
 	} {
 		j, err := parse(eight+command, func(name string) string { return map[string]string{"PWD": dir, "PATH": dir}[name] })
 		if err != nil {
