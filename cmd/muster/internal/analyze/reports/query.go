@@ -9,6 +9,7 @@ import (
 	"io"
 	"slices"
 	"strings"
+	"sync"
 	"time"
 
 	"github.com/muster-hpc/muster/agent/control"
@@ -216,6 +217,7 @@ func (q Query) findAt(ctx context.Context, source Source, meanings [][]stagedJob
 
 // Jobs returns a report for each stage of the jobs.
 func (q Query) Jobs(ctx context.Context, jobs ...string) (all []*report.Report, err error) {
+	history := sync.OnceValues(func() ([]control.Record, []control.HostRecords) { return q.ownRecords(ctx, time.Unix(1, 0)) })
 	for _, job := range jobs {
 		found, err := q.find(ctx, job)
 		if name, ok := kubejob.ParseName(job); ok && err != nil { // a stage can have such a name too
@@ -229,7 +231,7 @@ func (q Query) Jobs(ctx context.Context, jobs ...string) (all []*report.Report, 
 		if err != nil {
 			return nil, err
 		}
-		reports, err := q.reportsOf(append(found, q.neighborsWithoutAgents(ctx, found)))
+		reports, err := q.reportsOf(append(found, neighborsWithoutAgents(found, history)))
 		if err != nil {
 			return nil, fmt.Errorf("job %s: %w", job, err)
 		}
@@ -244,7 +246,7 @@ func (q Query) Jobs(ctx context.Context, jobs ...string) (all []*report.Report, 
 
 // neighborsWithoutAgents returns the stages of the user's other jobs that waited on a node together with the given jobs, if no agent has
 // divided that time.
-func (q Query) neighborsWithoutAgents(ctx context.Context, jobs []recordedJob) (neighbors recordedJob) {
+func neighborsWithoutAgents(jobs []recordedJob, history func() ([]control.Record, []control.HostRecords)) (neighbors recordedJob) {
 	asked, byNode := map[string]bool{}, map[string][]control.Record{}
 	for _, j := range jobs {
 		for _, h := range j.hosts {
@@ -260,7 +262,7 @@ func (q Query) neighborsWithoutAgents(ctx context.Context, jobs []recordedJob) (
 		return neighbors
 	}
 	endOf := func(r control.Record) time.Time { return r.Began.Add(max(r.State.Took, r.Waits.Until)) }
-	stages, own := q.ownRecords(ctx, time.Unix(1, 0))
+	stages, own := history()
 	isNeighbor := map[string]bool{}
 	for _, h := range own {
 		for _, r := range h.Records {
@@ -269,9 +271,10 @@ func (q Query) neighborsWithoutAgents(ctx context.Context, jobs []recordedJob) (
 		}
 	}
 	isUnrelated := func(r control.Record) bool { return asked[r.ID] || !isNeighbor[r.ID] }
-	neighbors.stages = slices.DeleteFunc(stages, isUnrelated)
+	neighbors.stages = slices.DeleteFunc(slices.Clone(stages), isUnrelated)
 	for _, h := range own {
-		if h.Records = slices.DeleteFunc(h.Records, isUnrelated); len(h.Records) > 0 {
+		h.Records = slices.DeleteFunc(slices.Clone(h.Records), isUnrelated)
+		if len(h.Records) > 0 {
 			neighbors.hosts = append(neighbors.hosts, h)
 		}
 	}
@@ -344,7 +347,8 @@ func (q Query) ownRecords(ctx context.Context, since time.Time) (stages []contro
 	}
 	isOnlyNote := func(r control.Record) bool { return r.State.Took == 0 && r.State.Total == 0 }
 	stages, _ = q.records(ctx, q.Own, control.RecordsRequest{Since: since}, func(h control.HostRecords) { // a user without a home has none
-		if h.Records = slices.DeleteFunc(h.Records, isOnlyNote); len(h.Records) > 0 {
+		h.Records = slices.DeleteFunc(h.Records, isOnlyNote)
+		if len(h.Records) > 0 {
 			own = append(own, h)
 		}
 	})

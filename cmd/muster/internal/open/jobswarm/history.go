@@ -29,6 +29,8 @@ const (
 	alwaysPruned = 8
 	// listingNodes is how many nodes record the job's node list, which is long in a large job.
 	listingNodes = 4
+	// prunedFile has the modification time of the newest job that was removed.
+	prunedFile = ".pruned"
 )
 
 // History reads the records that the user's jobs write when they run without agents. The records are stored in the home directory, so that
@@ -134,14 +136,19 @@ func prune(root, current string) {
 		}
 	}
 	slices.SortFunc(jobs, func(a, b fs.FileInfo) int { return b.ModTime().Compare(a.ModTime()) })
-	count := 0
+	count, newestRemoved := 0, time.Time{}
 	for _, job := range jobs {
 		dir := filepath.Join(root, job.Name())
 		files, _ := os.ReadDir(dir)
 		count += max(len(files), 1)
 		if count > keptRecords && dir != current {
 			_ = os.RemoveAll(dir)
+			newestRemoved = cmp.Or(newestRemoved, job.ModTime())
 		}
+	}
+	if marker := filepath.Join(root, prunedFile); !newestRemoved.IsZero() { // a failure only costs a report's warning
+		_ = os.WriteFile(marker, nil, 0o600)
+		_ = os.Chtimes(marker, newestRemoved, newestRemoved)
 	}
 }
 
@@ -165,17 +172,10 @@ func readRecords(root, pattern string) (records []control.Record) {
 	return records
 }
 
-// mayHaveLostRecords reports whether prune may have removed a job that began after since, and was no larger than those that are left.
-func mayHaveLostRecords(kept []control.Record, since time.Time) bool {
-	largest, byJob := 0, map[string]int{}
-	for _, r := range kept {
-		if r.Began.Before(since) {
-			return false
-		}
-		byJob[r.Job]++
-		largest = max(largest, byJob[r.Job])
-	}
-	return len(kept)+largest > keptRecords
+// wasPrunedSince reports whether prune has removed records that were written after a time.
+func wasPrunedSince(root string, since time.Time) bool {
+	info, err := os.Stat(filepath.Join(root, prunedFile))
+	return err == nil && info.ModTime().After(since)
 }
 
 // Records answers like an agent: with the stages of q.Job and their nodes' records, or without a job with all stages and the
@@ -191,9 +191,8 @@ func (History) Records(_ context.Context, q control.RecordsRequest, each func(co
 	}
 	var e control.RecordsEvent
 	stages := map[string]control.Record{}
-	records := readRecords(root, pattern)
-	isTruncated := !q.Since.IsZero() && mayHaveLostRecords(records, q.Since)
-	for _, r := range records {
+	isTruncated := !q.Since.IsZero() && wasPrunedSince(root, q.Since)
+	for _, r := range readRecords(root, pattern) {
 		if len(r.Hosts) > 0 && !stages[r.ID].Began.After(r.Began) {
 			stages[r.ID] = r
 		}

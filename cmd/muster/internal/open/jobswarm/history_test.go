@@ -52,8 +52,9 @@ func TestBytesFromTheUsersCachesAreNotTheRegistrys(t *testing.T) {
 func TestPeriodSaysThatTheHistoryWasPruned(t *testing.T) {
 	t.Setenv("XDG_STATE_HOME", t.TempDir())
 	since := time.Now().Add(-time.Minute)
-	for i, isTruncated := range []bool{false, false, true} {
-		runJob(fmt.Sprint("slurm-", i), keptRecords/3+i/2*10, 0)
+	for i, nodes := range []int{keptRecords, 2} {
+		isTruncated := i > 0
+		runJob(fmt.Sprint("slurm-", i), nodes, 0)
 		c := report.NewCollector(since)
 		must(t, History{}.Records(t.Context(), control.RecordsRequest{Since: since}, func(e control.RecordsEvent) {
 			for _, h := range e.Hosts {

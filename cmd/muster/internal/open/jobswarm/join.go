@@ -126,12 +126,11 @@ func Join(ctx context.Context, j Options, q control.StageRequest, o image.Option
 	recorder.Records = func(time.Duration) []control.Record { return j.recordsOf(m, *fallback.Load()) }
 	o.OnReadWait = recorder.ReadWait
 	img, err := m.Open(opening, q, o)
-	_, stageFailed := errors.AsType[*control.Error](err)
 	ranFromCache := err != nil && ctx.Err() != nil && j.isInBackground() // the other nodes' records name this one
 	if ranFromCache {
 		recorder.Records = func(time.Duration) []control.Record { return asMounted(j.recordsOf(m, "")) }
 	}
-	if stageFailed || ranFromCache {
+	if failsTheStart(err, ref) || ranFromCache {
 		lifecycle.WaitBriefly(recorder.Save)
 	}
 	if err != nil {
@@ -149,6 +148,18 @@ func Join(ctx context.Context, j Options, q control.StageRequest, o image.Option
 		stop()
 		m.Close()
 	}, nil
+}
+
+// failsTheStart reports whether an image's origin was unavailable or has refused it. After other errors, the task may still open the
+// image by itself.
+func failsTheStart(err error, ref origin.Reference) bool {
+	answer, isAnswer := errors.AsType[*control.Error](err)
+	if !isAnswer {
+		return false
+	}
+	isRefused := answer.Code == control.CodeNotFound || answer.Code == control.CodeUnauthorized
+	isRefusedByRegistry := isRefused && !ref.IsLocal()
+	return isRefusedByRegistry || answer.Code == control.CodeUnreachable
 }
 
 // lacksData reports whether a node's cache did not have all of an image.
