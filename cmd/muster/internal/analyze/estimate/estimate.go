@@ -158,8 +158,11 @@ func (r *Request) readArguments(args []string) (err error) {
 			}
 		}
 	}
-	if len(r.Refs) == 0 {
+	namesImage := slices.ContainsFunc(r.Refs, func(ref string) bool { return !isSizes(ref) })
+	if r.Job != nil && !namesImage {
 		r.Job = r.Job.WithLastChoice()
+	}
+	if len(r.Refs) == 0 {
 		r.Refs, err = r.Job.Refs()
 		if r.Job.InitImage != "" {
 			r.notes = append(r.notes, jobspec.InitImageSkipped)

@@ -81,6 +81,9 @@ func (r *Request) routeNotes(images []costmodel.Image) (notes []string) {
 	if r.Job != nil && len(r.Refs) < len(r.Job.Uses()) {
 		add(fmt.Sprintf("The job uses %d images, and the estimate covers %d; give an image or a size for each.", len(r.Job.Uses()), len(r.Refs)))
 	}
+	if r.Job != nil && len(r.Job.Uses()) == 0 {
+		add("No container was found in the job file, so the image is assumed to be needed on every node.")
+	}
 	for _, ref := range r.Refs {
 		if hosts := r.HostsOf(ref); hosts < r.Hosts {
 			add(fmt.Sprintf("%s is needed on %d of the %d nodes; the others wait.", ref, hosts, r.Hosts))

@@ -16,12 +16,14 @@ var (
 	// inert programs never run their arguments.
 	inert = strings.Fields(`echo printf module ml spack which type test [ ls cd pushd mkdir rm chmod grep export`)
 	// unread programs start containers in ways that this package does not follow.
-	unread = strings.Fields(`shifterimg ch-run ch-image ch-convert cotainr udocker nextflow snakemake cwltool
+	unread = strings.Fields(`shifterimg ch-run ch-image ch-convert cotainr udocker nextflow snakemake cwltool cromwell caper toil
 		miniwdl toil-cwl-runner toil-wdl-runner sbatch qsub bsub`)
 	copiers     = strings.Fields(`cp mv ln rsync sbcast`)
 	downloaders = strings.Fields(`wget curl aws gsutil gcloud azcopy rclone s5cmd scp`)
 	unpackers   = strings.Fields(`tar unzip unsquashfs`)
-	shells      = strings.Fields(`sh bash dash ksh zsh`)
+	// quotingPrograms run a command that is given as one word.
+	quotingPrograms = strings.Fields(`ssh pdsh clush parallel`)
+	shells          = strings.Fields(`sh bash dash ksh zsh`)
 
 	startsContainer = regexp.MustCompile(`\b(apptainer|singularity)\s.*\b(exec|run|shell|start)\s|\b(docker|podman(-hpc)?|enroot)\s+(run|start)\s|\bsrun\s.*--(container-)?image\b|\bmuster(\.image=|=\S*\{|\s+run\s)`)
 	shellCommand    = regexp.MustCompile(`^-[a-z]*c[a-z]*$`)
@@ -79,9 +81,7 @@ func (r *scriptReader) command(at place, c command) {
 	at = at.within(c.flow)
 	words, outer := c.words, at
 	if len(words) == 0 || slices.Contains(inert, words[0]) {
-		if text := strings.Join(words, " "); startsContainer.MatchString(text) { // a log line, or a script that is being written
-			r.mention(at, strings.Fields(text)...)
-		}
+		r.printed(at, c)
 		return
 	}
 	if words[0] == "wait" {
@@ -90,7 +90,7 @@ func (r *scriptReader) command(at place, c command) {
 	if words[0] == "break" && !at.inLoop && len(r.job.Images) > 0 {
 		r.job.note(fmt.Sprintf("Line %d: the loop is assumed to run to its end.", at.line))
 	}
-	for isProgram, launched := true, false; len(words) > 0; {
+	for isProgram, launched, takesQuoted := true, false, false; len(words) > 0; {
 		word, name := words[0], path.Base(words[0])
 		words = words[1:]
 		_, isEngine := engines[name]
@@ -155,11 +155,14 @@ func (r *scriptReader) command(at place, c command) {
 				r.nested(at, words[0])
 				words = words[1:]
 			}
+		case takesQuoted && !at.container && startsContainer.MatchString(word):
+			r.nested(at, word)
 		case isProgram && !at.container && isSIF(word):
 			r.use(at, r.trace(r.file(at, word)))
 			at.container = true
 		case !at.container:
 			r.otherWord(at, word, isProgram)
+			takesQuoted = takesQuoted || slices.Contains(quotingPrograms, name)
 			if isProgram || name == "parallel" || name == "xargs" || slices.Contains(mpiLaunchers, name) {
 				at = r.behind(at, name, words)
 			}

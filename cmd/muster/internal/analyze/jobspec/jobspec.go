@@ -225,6 +225,7 @@ func (j *Job) addGroup(nodes int, refs ...string) {
 
 // note adds a note, and reports whether it is new. One last note stands for all that exceed the limit.
 func (j *Job) note(text string) bool {
+	text = strings.ReplaceAll(text, unknown, "…")
 	if len(j.Notes) >= maxNotes && !slices.Contains(j.Notes, text) {
 		text = "There are more notes than are shown; further containers may not be counted."
 	}

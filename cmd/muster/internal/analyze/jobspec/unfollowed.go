@@ -19,6 +19,7 @@ const (
 
 var (
 	namesRuntime = regexp.MustCompile(`\b(apptainer|singularity|docker|podman|enroot|shifter|sarus|ch-run|muster)\b|--(container-)?image\b`)
+	cromwellJar  = regexp.MustCompile(`(?i)cromwell[^/]*\.jar$`)
 	// inRegistry matches a name with a host and a tag or digest.
 	inRegistry = regexp.MustCompile(`^(localhost|[\w-]+(\.[\w-]+)+)(:\d+)?[/#][a-z0-9][a-z0-9._/-]*(:\w[\w.-]*|@sha256:\w+)$`)
 )
@@ -45,6 +46,8 @@ func (r *scriptReader) otherWord(at place, word string, isProgram bool) {
 	switch {
 	case slices.Contains(unread, word) || isProgram && slices.Contains(unread, path.Base(word)):
 		r.skipProgram(at, path.Base(word))
+	case cromwellJar.MatchString(word):
+		r.skipProgram(at, "Cromwell")
 	case startsContainer.MatchString(word):
 		r.job.skip("Line %d: a command in quotes is not understood; containers that it starts are not counted.", at.line)
 	case isProgram && isUnknown(word):
@@ -53,6 +56,17 @@ func (r *scriptReader) otherWord(at place, word string, isProgram bool) {
 		r.mention(at, word)
 	case strings.HasSuffix(word, ".sh") || r.mayStartContainers(word):
 		r.otherScript(word)
+	}
+}
+
+// printed reports a container's command that is only printed: a log line, or part of a list of tasks.
+func (r *scriptReader) printed(at place, c command) {
+	switch text := strings.Join(c.words, " "); {
+	case !startsContainer.MatchString(text):
+	case c.redirected:
+		r.job.skip("Line %d: a command is written to a file or a pipe; if that runs it, its container is not counted.", at.line)
+	default:
+		r.mention(at, strings.Fields(text)...)
 	}
 }
 
@@ -109,7 +123,8 @@ func (r *scriptReader) mention(at place, words ...string) {
 
 func (r *scriptReader) otherScript(name string) {
 	const most = 20
-	if len(r.scripts) < most && !strings.HasPrefix(name, "-") && !slices.Contains(r.scripts, path.Base(name)) {
+	isOwnScript := !strings.HasPrefix(name, "-") && !strings.HasPrefix(name, "/etc/")
+	if len(r.scripts) < most && isOwnScript && !slices.Contains(r.scripts, path.Base(name)) {
 		r.scripts = append(r.scripts, path.Base(name))
 	}
 }

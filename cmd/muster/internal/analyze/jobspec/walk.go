@@ -29,6 +29,7 @@ type flow struct {
 	inLoop      bool // in a loop of unknown length
 	conditional bool
 	background  bool
+	redirected  bool // its output goes to a file or a pipe
 	indirect    bool // in a function that the script is not seen to call
 	depth       int  // of function calls
 }
@@ -48,7 +49,7 @@ func (sh *shell) commands(text string, visit func(command)) error {
 	if len(text) > maxScript || *sh.budget < 0 {
 		return fmt.Errorf("the script is larger than %d MiB", maxScript>>20)
 	}
-	file, err := syntax.NewParser().Parse(strings.NewReader(strings.ToValidUTF8(text, "?")), "")
+	file, err := syntax.NewParser().Parse(strings.NewReader(quotePathKeys(strings.ToValidUTF8(text, "?"))), "")
 	if err != nil {
 		return fmt.Errorf("line %w", err)
 	}
@@ -65,9 +66,18 @@ func (sh *shell) commands(text string, visit func(command)) error {
 	return nil
 }
 
+var pathKey = regexp.MustCompile(`\[(/[\w./-]*)\]([=}])`)
+
+// quotePathKeys quotes the paths that are keys of associative arrays, which the parser would take for arithmetic.
+func quotePathKeys(script string) string { return pathKey.ReplaceAllString(script, `["$1"]$2`) }
+
 func isExit(s *syntax.Stmt) bool {
 	call, ok := s.Cmd.(*syntax.CallExpr)
 	return ok && len(call.Args) > 0 && call.Args[0].Lit() == "exit" && !s.Background
+}
+
+func writesFile(r *syntax.Redirect) bool {
+	return slices.Contains([]syntax.RedirOperator{syntax.RdrOut, syntax.AppOut, syntax.ClbOut, syntax.RdrAll, syntax.AppAll}, r.Op)
 }
 
 func (w walker) walk(node syntax.Node, f flow) {
@@ -75,10 +85,13 @@ func (w walker) walk(node syntax.Node, f flow) {
 	switch n := node.(type) {
 	case *syntax.Stmt:
 		f.background = f.background || n.Background
+		f.redirected = f.redirected || slices.ContainsFunc(n.Redirs, writesFile)
 	case *syntax.IfClause, *syntax.CaseClause:
 		f.conditional = true
 	case *syntax.BinaryCmd:
-		w.walk(n.X, f)
+		first := f
+		first.redirected = f.redirected || n.Op == syntax.Pipe || n.Op == syntax.PipeAll
+		w.walk(n.X, first)
 		f.conditional = f.conditional || n.Op == syntax.AndStmt || n.Op == syntax.OrStmt
 		w.walk(n.Y, f)
 		return
