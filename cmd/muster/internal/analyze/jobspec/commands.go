@@ -163,7 +163,7 @@ func (r *scriptReader) command(at place, c command) {
 		case !at.container:
 			r.otherWord(at, word, isProgram)
 			takesQuoted = takesQuoted || slices.Contains(quotingPrograms, name)
-			if isProgram || name == "parallel" || name == "xargs" || slices.Contains(mpiLaunchers, name) {
+			if isProgram || slices.Contains(quotingPrograms, name) || name == "xargs" || slices.Contains(mpiLaunchers, name) {
 				at = r.behind(at, name, words)
 			}
 			if isProgram && (word == "source" || word == "." || slices.Contains(shells, name)) && len(words) > 0 {

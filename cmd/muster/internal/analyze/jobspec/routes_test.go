@@ -31,6 +31,7 @@ var routeExamples = []struct{ script, want, note string }{
 	{"declare -A M=([/data/in]=/in)\nM[/b]=${M[/data/in]}\n. /etc/profile\nsrun apptainer run a.sif", "a.sif 0 file", ""},
 	{"for h in $(scontrol show hostnames); do ssh $h \"cd /i; apptainer run a.sif x\" & done", "/i/a.sif 0 file", "ssh is assumed"},
 	{"parallel \"srun -N1 apptainer run a.sif {}\" ::: *", "a.sif 0 file", "all nodes"},
+	{"nohup ssh $h \"apptainer run a.sif x\" &", "a.sif 0 file", "ssh is assumed"},
 	{"muster stage a:1 --hosts n[1-8]\nsrun --image=b x", "b 0", "'muster stage'"},
 	{"export PYXIS_CONTAINER_IMAGE=a\nsrun -N2 x\nsrun -N1 --container-image=b x\nunset PYXIS_CONTAINER_IMAGE\nsrun x", "a 2, b 1", ""},
 	{"PYXIS_CONTAINER_IMAGE=a srun -N2 x\nsrun x", "a 2", ""},

@@ -83,7 +83,7 @@ func (r *scriptReader) mayStartContainers(word string) bool {
 		files = []string{path.Join(r.shell.pwd(), word)}
 	}
 	if !strings.Contains(word, "/") {
-		dirs := filepath.SplitList(cmp.Or(strings.Join(r.shell.vars["PATH"], " "), r.shell.getenv("PATH")))
+		dirs := filepath.SplitList(strings.ReplaceAll(cmp.Or(strings.Join(r.shell.vars["PATH"], " "), unknown), unknown, r.shell.getenv("PATH")))
 		for _, dir := range dirs[:min(len(dirs), maxPathDirs)] {
 			files = append(files, path.Join(dir, word))
 		}
@@ -123,7 +123,7 @@ func (r *scriptReader) mention(at place, words ...string) {
 
 func (r *scriptReader) otherScript(name string) {
 	const most = 20
-	isOwnScript := !strings.HasPrefix(name, "-") && !strings.HasPrefix(name, "/etc/")
+	isOwnScript := !strings.HasPrefix(name, "-") && !strings.HasPrefix(name, "/etc/profile")
 	if len(r.scripts) < most && isOwnScript && !slices.Contains(r.scripts, path.Base(name)) {
 		r.scripts = append(r.scripts, path.Base(name))
 	}
