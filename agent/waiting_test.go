@@ -293,6 +293,13 @@ var injectedDelays = []struct {
 		time.AfterFunc(15*time.Second, func() { _ = j.proxy.Up() })
 		j.startWhenComplete()
 	}},
+	{"outage during reads", report.CauseOrigin, func(j *timedJob) {
+		j.slowRegistry()
+		j.start()
+		time.AfterFunc(time.Second, func() { _ = j.proxy.Down() })
+		time.AfterFunc(15*time.Second, func() { _ = j.proxy.Up() })
+		j.read()
+	}},
 	{"one node's reads behind only slow links", report.CauseLink, func(j *timedJob) {
 		j.slowLinks(j.nodes...)
 		j.start()

@@ -26,7 +26,7 @@ type StartWait struct {
 	// failed, or when the pause after that ended.
 	Failure  string        `json:"failure,omitempty"`
 	FailedAt time.Duration `json:"failedAt,omitempty"`
-	// Downtime is how long requests for data were failing, until the job last waited.
+	// Downtime is how long requests for data were failing or unanswered, until the job last waited.
 	Downtime time.Duration `json:"downtime,omitempty"`
 	// CredentialHelper is as in StageRequest. LaterHelper is the same for the spans of later steps.
 	CredentialHelper time.Duration `json:"credentialHelper,omitempty"`

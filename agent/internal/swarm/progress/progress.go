@@ -28,6 +28,8 @@ type Tracker struct {
 	RegistryBusy stopwatch.Stopwatch
 	// RegistryDown measures the time from a failed request for data until more data arrives.
 	RegistryDown stopwatch.Stopwatch
+	// RegistrySilent measures the time without any response, as far as RegistryDown does not.
+	RegistrySilent stopwatch.Silence
 	// Following measures the time during which a request is waiting for the download of an earlier job or step.
 	Following stopwatch.Stopwatch
 	// Resolving measures the time that this node, as the job's resolver, spends on the image's origin.
@@ -118,7 +120,7 @@ func (t *Tracker) Reach(r, want control.Ready) (finished bool) {
 			return
 		}
 		s.Phase, s.Took, s.Present, t.work = control.PhaseDone, now, s.Total, &work
-		t.waits.downtime = t.RegistryDown.Elapsed()
+		t.waits.downtime, t.waits.downtimeSeen = t.downtime(), t.downtime()
 		t.busyUntilReady, t.followedUntilReady = t.RegistryBusy.Elapsed(), t.Following.Elapsed()
 		if t.peersUntilReady == nil { // programs may read from now on, even if a later step asks for more
 			t.peersUntilReady = t.PeerPace.byPeer()
@@ -211,6 +213,10 @@ func (t *Tracker) pausedWhileFetching() time.Duration {
 		return t.pausedUntilComplete
 	}
 	return t.paused() - t.baseline.paused
+}
+
+func (t *Tracker) downtime() time.Duration {
+	return t.RegistryDown.Elapsed() + t.RegistrySilent.Elapsed()
 }
 
 func (t *Tracker) networkWork() control.Work {

@@ -20,20 +20,22 @@ const handoverTime = 3 * time.Second
 
 // waitLog records when callers were blocked on the image. Tracker.mu guards it.
 type waitLog struct {
-	spans       []control.Phase // those that have ended
-	lastEnd     time.Duration   // of the last of them, which may have been merged with earlier ones
-	open        *openSpan       // nil if nobody is waiting
-	step        string          // of the first caller; a prolog has none
-	handedOver  bool            // a caller has come after the first had left
-	laterHelper time.Duration   // the part of AddLaterWait's spans in which credential helpers ran
-	prefetched  int64
-	released    time.Duration
-	failure     string
-	failedAt    time.Duration
-	downtime    time.Duration // Tracker.RegistryDown when the job last waited
+	spans        []control.Phase // those that have ended
+	lastEnd      time.Duration   // of the last of them, which may have been merged with earlier ones
+	open         *openSpan       // nil if nobody is waiting
+	step         string          // of the first caller; a prolog has none
+	handedOver   bool            // a caller has come after the first had left
+	laterHelper  time.Duration   // the part of AddLaterWait's spans in which credential helpers ran
+	prefetched   int64
+	released     time.Duration
+	failure      string
+	failedAt     time.Duration
+	downtime     time.Duration // the part of Tracker.downtime in which the job waited
+	downtimeSeen time.Duration // Tracker.downtime when the job last waited
 
 	reads    time.Duration
 	lastRead time.Duration // when reads were last reported
+	streak   time.Duration // for which reads had waited without a pause by then
 	writes   time.Duration // of the node's cache, while reads waited
 	written  time.Duration // the node's write time from the operation's start until lastRead
 
@@ -146,10 +148,19 @@ func (t *Tracker) AddReadWait(metric *telemetry.Waiting, added time.Duration) {
 	}
 	w.written = written
 	if added > 0 {
-		w.downtime = t.RegistryDown.Elapsed()
+		w.addReadDowntime(t.downtime(), added, now-w.lastRead-added)
 	}
 	w.reads, w.lastRead = w.reads+added, now
 	metric.Add(&w.readAccount, added)
+}
+
+// addReadDowntime takes as much of the registry's new downtime as reads may have waited for. They have waited some more after a pause.
+func (w *waitLog) addReadDowntime(total, waited, pause time.Duration) {
+	if pause >= time.Second {
+		w.streak = 0
+	}
+	w.streak += waited
+	w.downtime, w.downtimeSeen = w.downtime+min(total-w.downtimeSeen, w.streak), total
 }
 
 // Retrying records that a request to the image's origin has failed or, with nil, that it is being repeated.
@@ -224,7 +235,7 @@ func (t *Tracker) StartWait() (_ *control.StartWait, step string) {
 		Downtime: t.waits.downtime, LaterHelper: t.waits.laterHelper,
 	}
 	if t.state.Phase != control.PhaseDone {
-		w.Fetching, w.Downtime = t.RegistryBusy.Elapsed(), t.RegistryDown.Elapsed()
+		w.Fetching, w.Downtime = t.RegistryBusy.Elapsed(), t.downtime()
 	}
 	return w, t.waits.step
 }

@@ -83,3 +83,22 @@ func total(spans []control.Phase) (sum time.Duration) {
 	}
 	return sum
 }
+
+// The registry is silent for 6 s, and reads wait for 6 s.
+func TestDowntimeCountsOnlyIfReadsWaitedForIt(t *testing.T) {
+	for later, want := range map[time.Duration]time.Duration{0: 6 * time.Second, time.Minute: time.Second} {
+		synctest.Test(t, func(t *testing.T) {
+			p, metric := New("node", func() (time.Duration, int64) { return 0, 0 }, neverPaused), new(telemetry.Waiting)
+			p.Reach(control.Mounted, control.Mounted)
+			time.AfterFunc(6*time.Second, func() { p.RegistrySilent.End(p.Began) })
+			time.Sleep(later + time.Millisecond)
+			for range 6 {
+				time.Sleep(time.Second)
+				p.AddReadWait(metric, time.Second)
+			}
+			if w, _ := p.StartWait(); w.Downtime != want {
+				t.Errorf("reads began after %v: %v of downtime", later, w.Downtime)
+			}
+		})
+	}
+}

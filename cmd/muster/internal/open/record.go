@@ -40,9 +40,11 @@ func isNoticeable(waited launch.Waited, start time.Duration) bool {
 // containers would flood the home directory with writes.
 type soloRecord struct {
 	jobswarm.Recorder
-	image    *image.Image
-	record   control.Record
-	fetching stopwatch.Stopwatch // runs while a request for layer data is in progress
+	image        *image.Image
+	record       control.Record
+	fetching     stopwatch.Stopwatch // runs while a request for layer data is in progress
+	silence      stopwatch.Silence
+	waitingSince atomic.Int64 // of the requests since the last one that succeeded, in nanoseconds after the record began; or 0
 
 	// The attempts to share the image that have failed, the end of the last one, and its error.
 	attempts     []control.Phase
@@ -177,8 +179,14 @@ func (s *soloRecord) observe(o *image.Options, fromCaches *atomic.Int64) {
 		switch e.Kind {
 		case fetch.Started:
 			s.fetching.Start()
+			s.waitingSince.CompareAndSwap(0, int64(time.Since(s.record.Began)))
+		case fetch.Arrived:
+			s.silence.End(s.record.Began.Add(time.Duration(s.waitingSince.Load())))
 		case fetch.Ended:
 			s.fetching.Stop()
+			if e.Err == nil || errors.Is(e.Err, context.Canceled) {
+				s.waitingSince.Store(0)
+			}
 		}
 		if notifyCaller != nil {
 			notifyCaller(e)
@@ -214,7 +222,7 @@ func (s *soloRecord) failed(err error) {
 
 // endStart completes the record. part names the last span; if it is empty, reports divide that span into the phases of a start.
 func (s *soloRecord) endStart(w control.StartWait, part string) {
-	w.IdleNodes = launch.Environment(os.Environ()).IdleNodes()
+	w.IdleNodes, w.Downtime = launch.Environment(os.Environ()).IdleNodes(), s.silence.Elapsed()
 	w.Spans = append(s.attempts, control.Phase{Name: part, Start: s.aloneFrom, End: s.record.State.Took})
 	w.Resolving, w.Fetching, w.Failure = max(0, w.Resolving-s.aloneFrom), s.fetching.Elapsed(), s.failure
 	s.record.StartWait = &w
@@ -276,5 +284,7 @@ func (s *soloRecord) current(readWait time.Duration) []control.Record {
 	r, fetched := s.record, s.image.Fetched()
 	r.State.Bytes = control.Sources{Origin: fetched.OriginBytes, OriginRequests: fetched.OriginRequests}
 	r.Waits = control.Waits{Reads: readWait, Origin: readWait}
+	w := *r.StartWait
+	r.StartWait, w.Downtime = &w, min(s.silence.Elapsed(), w.Downtime+readWait)
 	return []control.Record{r}
 }
