@@ -36,7 +36,7 @@ func Fit(events []Event, source string) (*Model, error) {
 		for _, r := range runs {
 			found += fmt.Sprintf("; %.80q: %.3g GB in %.4g s on %.60s", r.Image, r.New/1e9, median(r.pull), strings.Join(r.hosts, ","))
 		}
-		return nil, badEvents("a fit needs 3 or more runs that were not cached in the cluster, found %d%s", len(runs), found)
+		return nil, badEvents("a fit needs 3 or more runs that were not cached, shared or disrupted, found %d%s", len(runs), found)
 	}
 	m := &Model{Version: modelVersion, Source: source, Events: len(usable), Dropped: len(events) - len(usable)}
 	m.Likeness.Pull, m.Likeness.Start, m.Likeness.Last = pullLikeness, startLikeness, lastLikeness

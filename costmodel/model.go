@@ -181,6 +181,9 @@ func formulaKey(r *run, mounted bool) string {
 	if r.Content == ContentApp && !mounted && r.Strategy != lazyStart {
 		return registry(r.Strategy) + "|" + r.Content
 	}
+	if mounted && r.waitedInReads() { // their time is not the mount's
+		return r.Strategy + " with reads|" + r.Content
+	}
 	return r.Strategy + "|" + r.Content
 }
 

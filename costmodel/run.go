@@ -140,6 +140,12 @@ func (r *run) isUnindexed() bool {
 	return strings.HasSuffix(r.ID, runmark.NoIndex) || strings.Contains(r.ID, "/muster-mounted/")
 }
 
+// isLazy reports whether a report says that a run took less time than its download.
+func (r *run) isLazy() bool { return strings.Contains(r.ID, runmark.Lazy) }
+
+// waitedInReads reports whether a report says that a run's reads have waited for the registry.
+func (r *run) waitedInReads() bool { return byMuster(r.Strategy) && runmark.OriginRateOf(r.ID) > 0 }
+
 // Lazy says which images a strategy that can mount images did mount: others it pulled after all.
 type lazy struct {
 	Mounted map[string]bool    `json:"mounted"` // by image
@@ -172,7 +178,8 @@ func lazyOf(runs []run) map[string]lazy {
 		bound := mountFactor * Quantile(each, 0.1)
 		n := 0
 		for image, t := range times {
-			if l.Mounted[image] = median(t) <= bound; l.Mounted[image] {
+			l.Mounted[image] = median(t) <= bound
+			if l.Mounted[image] {
 				n++
 			}
 		}
@@ -184,7 +191,10 @@ func lazyOf(runs []run) map[string]lazy {
 
 // mounts tells what becomes of an image: what it was before, else what became of the image with the nearest number of layers.
 func (l lazy) mounts(r *run) bool {
-	if r.isUnindexed() {
+	switch {
+	case r.isLazy():
+		return true
+	case r.isUnindexed(), r.waitedInReads(): // for all of the image
 		return false
 	}
 	if m, ok := l.Mounted[r.Image]; ok {

@@ -183,7 +183,7 @@ func TestFirstPullFollowsTheSitesReports(t *testing.T) {
 
 func TestRegistrysRateComesOnlyFromItsOwnBytes(t *testing.T) {
 	var events []Event
-	for run, seconds := range map[string]float64{"1+origin=10000000": 60, "2+origin=10000000": 70, "5": 65, "3+from-peers": 30, "4+from-peers": 30} {
+	for run, seconds := range map[string]float64{"1+lazy+origin=10000000": 60, "2+lazy+origin=10000000": 70, "5": 65, "3+from-peers": 30, "4+from-peers": 30} {
 		strategy := "muster-mounted"
 		if seconds == 30 {
 			strategy = "muster-complete"
@@ -280,5 +280,34 @@ func TestTimedDownloadsProveTheLink(t *testing.T) {
 	e := estimateAtSite(t, m, 3)
 	if got := e.Outcome(StrategyFirst).Slowest; got.Low > 60 || got.High < 60 || got.Mid > 75 {
 		t.Errorf("the first pull takes %+v", got)
+	}
+}
+
+// Jobs have read some or all of an indexed image of 3 GB. The registry sends 10 MB/s.
+func TestReadsOfIndexedImages(t *testing.T) {
+	const rate = "+origin=10000000"
+	for name, runs := range map[string]map[string]float64{
+		"one long partial read": {"1+lazy" + rate: 2, "2+lazy": 1, "3+lazy" + rate: 30},
+		"long partial reads":    {"1+lazy" + rate: 100, "2+lazy" + rate: 100, "3+lazy" + rate: 100},
+		"whole reads":           {"1" + rate: 300, "2" + rate: 300, "3" + rate: 300},
+		"and a short job":       {"1" + rate: 300, "2" + rate: 300, "3" + rate: 300, "4+lazy": 1},
+	} {
+		var events []Event
+		for run, seconds := range runs {
+			events = append(events, Event{
+				Run: run, Strategy: "muster-mounted", Image: "app", Content: ContentApp, TotalBytes: 3e9, NewBytes: 3e9, ClusterNodes: 1, Node: "n", Pull: seconds,
+			})
+		}
+		m, err := Fit(events, "site")
+		if err != nil {
+			t.Fatal(err)
+		}
+		e := estimateAtSite(t, m, 1)
+		if got := e.Outcome(StrategyFirst).Median.Mid; got < 300 || got > 400 {
+			t.Errorf("%s: 3 GB at 10 MB/s take %g s", name, got)
+		}
+		if mount := Defaults(m, "")[paramSiteMount].Mid; mount > 2 {
+			t.Errorf("%s: a mount takes %g s", name, mount)
+		}
 	}
 }

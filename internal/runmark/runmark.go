@@ -10,6 +10,8 @@ import (
 const (
 	// NoIndex marks a mount that has waited for the whole download.
 	NoIndex = "+no-index"
+	// Lazy marks a start that has not waited for the whole download. OriginRate may follow.
+	Lazy = "+lazy"
 	// FromPeers marks a run that took much of the image from the nodes of other jobs.
 	FromPeers = "+from-peers"
 	// Disrupted marks a run that has waited through an outage or failed attempts.
