@@ -26,10 +26,7 @@ func (e explainer) bottleneck(seconds float64) (_ Delay, found bool) {
 		return Delay{Kind: CauseLink, Cause: slowLinkCause(fetcher.Host), Remedy: e.by.aboutNode(CauseLink, fetcher.Host)}, true
 	case allLinks || isFetcherSlow: // the links or the CPUs, but not the origin
 	case e.waitedForOrigin(seconds, behindLink, func(v *visit) float64 { return measured(v.Record).Fetching.Seconds() }):
-		cause := "the " + originOf(e.r.Image) + " was the bottleneck" + fromOrigin(e.r)
-		if e.most(func(v *visit) float64 { return measured(v.Record).Downtime.Seconds() }) >= slowStart {
-			cause += "; some requests to it failed"
-		}
+		cause := "the " + originOf(e.r.Image) + " was the bottleneck" + fromOrigin(e.r) + e.aboutOrigin()
 		return Delay{Kind: CauseOrigin, Cause: cause, Remedy: e.slowOriginRemedy()}, true
 	case behindLink != "":
 		return Delay{Kind: CauseLink, Cause: slowLinkCause(behindLink), Remedy: e.by.aboutNode(CauseLink, behindLink)}, true
@@ -40,6 +37,19 @@ func (e explainer) bottleneck(seconds float64) (_ Delay, found bool) {
 		}
 	}
 	return Delay{}, false
+}
+
+// aboutOrigin continues a sentence that blames the image's origin with its outage, or with what else could have caused the wait.
+func (e explainer) aboutOrigin() string {
+	down := e.most(func(v *visit) float64 { return measured(v.Record).Downtime.Seconds() })
+	sharedWithOtherStages := len(e.run) == 1 && e.r.Bytes.Sent+e.r.Bytes.Peer > 0
+	switch {
+	case down >= slowStart:
+		return fmt.Sprintf("; its data stopped for %.0f s", down)
+	case sharedWithOtherStages: // there is no other node's rate to compare with
+		return ", unless a node's link was slow"
+	}
+	return ""
 }
 
 // pausedAgent returns the node whose agent did not run for much of some seconds, or "".

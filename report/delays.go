@@ -67,7 +67,8 @@ func (r *Report) explain(by route, run, earlier, ofImage []*visit) {
 	r.wasDisrupted = len(earlier) > 0 || slices.ContainsFunc(run, func(v *visit) bool {
 		w := measured(v.Record)
 		wasOverlapped := v.unwaited() >= max(slowStart/2, v.took()/10) // its wait says nothing about the download's speed
-		return wasOverlapped || v.State.Offline || max(v.phases[phaseRetry], w.FailedAt.Seconds(), w.Downtime.Seconds()) >= slowStart
+		wasDown := w.Downtime.Seconds() >= v.noticeableDelay()
+		return wasOverlapped || wasDown || v.State.Offline || max(v.phases[phaseRetry], w.FailedAt.Seconds()) >= slowStart
 	})
 	e := explainer{r, by, run, longestWait(run), ofImage}
 	if r.Reads != nil {
@@ -75,10 +76,13 @@ func (r *Report) explain(by route, run, earlier, ofImage []*visit) {
 		r.Reads.Source = e.readSource()
 		r.originRate = e.originRate()
 	}
-	r.Delays = slices.Concat(e.lateStart(), e.earlierRun(earlier), e.start(), readDelay(r, by))
+	r.Delays = slices.Concat(e.lateStart(), e.earlierRun(earlier), e.start(), e.reads())
 	e.blameIsolation(r.Delays)
 	r.wasDisrupted = r.wasDisrupted || slices.ContainsFunc(r.Delays, func(d Delay) bool {
-		return d.Phase == control.PartRendezvous && d.Kind != CauseUnknown
+		waitedForNodes := d.Phase == control.PartRendezvous && d.Kind != CauseUnknown
+		precedesDownload := d.Phase == phaseRequest || d.Phase == phaseResolve
+		wasHeldUp := precedesDownload && d.Seconds >= e.longest.noticeableDelay()
+		return waitedForNodes || wasHeldUp || d.Kind == causeAgent
 	})
 	slices.SortStableFunc(r.Delays, func(a, b Delay) int { return cmp.Compare(b.Seconds, a.Seconds) })
 }

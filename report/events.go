@@ -34,8 +34,13 @@ func Events(r *Report, s Site) (events []costmodel.Event) {
 		run += runmark.FromPeers
 	case r.isUnindexed:
 		run += runmark.NoIndex
-	case r.originRate > 0:
-		run += runmark.OriginRate(r.originRate)
+	default:
+		if r.isLazy {
+			run += runmark.Lazy
+		}
+		if r.originRate > 0 {
+			run += runmark.OriginRate(r.originRate)
+		}
 	}
 	for _, h := range r.done() {
 		if h.Took == 0 && h.ReadWait == 0 { // nobody has waited here, which a fit would take for a warm start

@@ -16,7 +16,7 @@ type Reads struct {
 	Host        string  `json:"host"`
 	NodeSeconds float64 `json:"nodeSeconds"`
 	// Source names what the programs mostly waited for: "registry", "web server", "file system", "other nodes", "agent's cache",
-	// "seeds outside the job", "agent of node NAME", "disk of node NAME",
+	// "seeds outside the job", "download of another job or step", "agent of node NAME", "disk of node NAME",
 	// "network link of node NAME" or "nodes' network links". It is "image's data" if that was
 	// not measured. The first three end in " (through an earlier download)" if another job or step made the requests.
 	Source string `json:"source"`
@@ -29,6 +29,7 @@ const (
 	sourcePeers      = "other nodes"
 	sourceAgent      = "agent's cache"
 	sourceSeeds      = "seeds outside the job"
+	sourceOtherJob   = "download of another job or step"
 	sourceLink       = "network link of node "
 	sourceLinks      = "nodes' network links"
 	sourceDisk       = "disk of node "
@@ -69,11 +70,15 @@ func (e explainer) readSource() string {
 	isOriginFast := e.mostFetchersFinishedEarly()
 	longest := hosts[slices.IndexFunc(hosts, func(h Host) bool { return h.Host == r.Reads.Host })]
 	mayBeOwnLink := receivesSlowly(longest, workOf(longest).origins, r.Reads.Seconds)
+	followed := !isOriginFast &&
+		e.waitedForOrigin(r.Reads.Seconds, behindLink, func(v *visit) float64 { return (v.Waits.Origin + v.Waits.Following).Seconds() })
 	switch {
 	case paused != "":
 		return sourcePaused + paused
 	case writer.Waits.Work.Write.Seconds() >= max(slowStart, r.Reads.Seconds*3/4): // other jobs' writes count too
 		return sourceDisk + writer.State.Host
+	case e.most((*visit).downtimeOfReads) >= enough*r.Reads.Seconds:
+		return originOf(r.Image)
 	case r.slowSender != "":
 		return sourceLink + r.slowSender
 	case areLinksSlow(hosts, r.Reads.Seconds), allLinks && mayBeOwnLink:
@@ -82,7 +87,9 @@ func (e explainer) readSource() string {
 		return sourceUnknown
 	case !isOriginFast && e.waitedForOrigin(r.Reads.Seconds, behindLink, (*visit).originWaitOfReads):
 		return originOf(r.Image)
-	case !isOriginFast && e.waitedForOrigin(r.Reads.Seconds, behindLink, func(v *visit) float64 { return (v.Waits.Origin + v.Waits.Following).Seconds() }):
+	case followed && len(e.run) == 1: // only other nodes could show that its link is fast
+		return sourceOtherJob
+	case followed:
 		return originOf(r.Image) + throughEarlier
 	case behindLink != "":
 		return sourceLink + behindLink
@@ -126,9 +133,14 @@ func (v *visit) originWaitOfReads() float64 {
 	return wait
 }
 
+// downtimeOfReads returns the seconds of the origin's outages that cannot have been part of the start.
+func (v *visit) downtimeOfReads() float64 {
+	return measured(v.Record).Downtime.Seconds() - length(v.own)
+}
+
 // originRate returns the registry's rate if that has delayed the reads, and otherwise 0.
 func (e explainer) originRate() float64 {
-	if e.r.Reads.Source != sourceRegistry || e.r.Reads.Seconds < slowStart {
+	if e.r.Reads.Source != sourceRegistry || e.r.Reads.Seconds < slowStart/2 {
 		return 0
 	}
 	return rate(e.r.Bytes.Origin, e.most(func(v *visit) float64 { return (measured(v.Record).Fetching + v.Waits.Origin).Seconds() }))
@@ -140,8 +152,9 @@ func (v *visit) readDuringDownload() bool {
 	return v.received() > 0 || (complete-v.State.Took).Seconds() > max(slowLeast, enough*v.reads())
 }
 
-// readDelay returns the cause and a remedy if reads waited a long time for data.
-func readDelay(r *Report, by route) []Delay {
+// reads returns the cause and a remedy if reads waited a long time for data.
+func (e explainer) reads() []Delay {
+	r, by := e.r, e.by
 	if r.Reads == nil || r.Reads.Seconds < slowStart {
 		return nil
 	}
@@ -172,6 +185,9 @@ func readDelay(r *Report, by route) []Delay {
 	case sourceLinks:
 		links := slowLinks(r)
 		d.Kind, d.Cause, d.Remedy = links.Kind, "the job read files that had not arrived, and "+links.Cause, links.Remedy
+	case sourceOtherJob:
+		d.Kind, d.Cause = CauseParent, d.Cause+"; either the "+originOf(r.Image)+" or a node's link was slow"
+		d.Remedy = "ask the administrator to check both"
 	case sourceSeeds:
 		d.Kind, d.Remedy = CauseParent, "ask the administrator to check the seeds and their link to the "+originOf(r.Image)
 	case sourceAgent:
@@ -182,6 +198,7 @@ func readDelay(r *Report, by route) []Delay {
 		d.Kind = CauseParent
 		d.Remedy = "ask the administrator to check the network links and the load of the job's nodes, and of others that had the image"
 	default:
+		d.Cause += e.aboutOrigin()
 		d.Remedy = slowSourceRemedy(originOf(r.Image))
 	}
 	d.Remedy += ", or " + by.prestage(r.Image)

@@ -74,6 +74,7 @@ type Report struct {
 	originRate   float64 // B/s, if reads have waited for the registry
 	wasDisrupted bool    // see runmark.Disrupted
 	isUnindexed  bool    // the mount has waited for the download
+	isLazy       bool    // a node has waited for only a part of it
 }
 
 // IsPull reports whether the job converted the image to a file, and did not mount it.
@@ -210,6 +211,7 @@ func (r *Report) add(v *visit, e *Earlier) {
 	}
 	r.isPull = r.isPull || v.phases[control.PartPull] > 0
 	r.isUnindexed = r.isUnindexed || v.awaitedWholeImage()
+	r.isLazy = r.isLazy || v.awaitedOnlyAPart()
 	r.addReuse(&h, c.State, began)
 	if note := c.State.Fallback; note != "" && !slices.Contains(r.Notes, note) {
 		r.Notes = append(r.Notes, note)

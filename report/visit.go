@@ -132,7 +132,18 @@ func (v *visit) awaitedWholeImage() bool {
 	return lacksIndex && isComplete && complete <= v.State.Took*5/4
 }
 
+// awaitedOnlyAPart reports whether a node's start and reads have taken clearly less time than its download, which may not have ended.
+func (v *visit) awaitedOnlyAPart() bool {
+	complete, isComplete := v.State.At(control.PointReady + string(control.Complete))
+	mayStartEarly := v.Asked == control.Mounted || v.Asked == control.Warm
+	outlastedWaits := !isComplete || complete > (v.State.Took+v.Waits.Reads)*5/4
+	return mayStartEarly && v.isCold() && outlastedWaits
+}
+
 func (v *visit) reads() float64 { return max(v.Waits.Reads, 0).Seconds() }
+
+// noticeableDelay returns the seconds from which a delay distorts the time of a visit's download.
+func (v *visit) noticeableDelay() float64 { return max(slowStart, (v.took()+v.reads())/10) }
 
 // readSpans returns when the visit's reads waited. If that is not known, they are taken to follow the start.
 func (v *visit) readSpans() []span {

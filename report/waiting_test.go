@@ -213,12 +213,12 @@ func TestReadsOfABatchScript(t *testing.T) {
 
 // The mount has waited 10 s for a layer without an index. The other layers may take much longer.
 func TestOnlyAWholeDownloadIsMarked(t *testing.T) {
-	for complete, want := range map[time.Duration]bool{11 * second: true, 100 * second: false} {
+	for complete, want := range map[time.Duration]string{11 * second: "+no-index", 100 * second: "+lazy"} {
 		r := onOneNode(t, 1, func(_ int, c *control.Record) {
 			c.StartWait.Unindexed, c.State.Took, c.State.Bytes = c.Image, 10*second, control.Sources{Origin: 100e6}
-			c.State.Phases = []control.Phase{{Name: control.PointReady + string(control.Complete), Start: complete, End: complete}}
+			c.State.Phases = []control.Phase{{Name: control.PointResolved}, {Name: control.PointReady + string(control.Complete), Start: complete, End: complete}}
 		})[0]
-		if run := report.Events(r, report.Site{})[0].Run; strings.HasSuffix(run, "+no-index") != want {
+		if run := report.Events(r, report.Site{})[0].Run; !strings.HasSuffix(run, want) {
 			t.Errorf("complete after %v: %s", complete, run)
 		}
 	}
@@ -262,6 +262,7 @@ func TestEventsSayWhereTheImageCameFrom(t *testing.T) {
 	for want, bytes := range map[string]control.Sources{"+from-peers": {Peer: 100e6}, "+origin=5000000": {Origin: 100e6}} {
 		r := onOneNode(t, 1, func(_ int, c *control.Record) {
 			c.State.Bytes, c.Waits = bytes, control.Waits{Reads: 18 * second, Origin: 20 * second}
+			c.State.Phases = []control.Phase{{Name: control.PointResolved}}
 		})[0]
 		if run := report.Events(r, report.Site{})[0].Run; !strings.HasSuffix(run, want) {
 			t.Errorf("%+v: %s", bytes, run)
@@ -310,5 +311,34 @@ func TestNoIndexIsAdvisedForLayersThatCannotHaveOne(t *testing.T) {
 	})[0]
 	if len(r.Delays) != 1 || !strings.HasPrefix(r.Delays[0].Remedy, "push the image with gzip") {
 		t.Errorf("%+v", r.Delays)
+	}
+}
+
+// A start has waited 10 s, and its reads 10 s more.
+func TestOutagesAreMarkedForAFit(t *testing.T) {
+	for name, c := range map[string]struct {
+		resolved, down time.Duration
+		cause          string
+	}{
+		"before the download": {resolved: 9 * second, cause: "slow to resolve"},
+		"during reads":        {down: 6 * second, cause: "stopped for 6 s"},
+	} {
+		r := onOneNode(t, 1, func(_ int, record *control.Record) {
+			record.State.Phases = []control.Phase{{Name: control.PointResolved, Start: c.resolved, End: c.resolved}}
+			record.State.Bytes, record.Waits = control.Sources{Origin: 100e6}, control.Waits{Reads: 10 * second, Origin: 10 * second}
+			record.StartWait.Resolving, record.StartWait.Downtime = c.resolved, c.down
+		})[0]
+		if run := report.Events(r, report.Site{})[0].Run; !strings.HasSuffix(run, "+disrupted") || !strings.Contains(fmt.Sprint(r.Delays), c.cause) {
+			t.Errorf("%s: %s, %+v", name, run, r.Delays)
+		}
+	}
+}
+
+func TestLoneFollowerDoesNotBlameTheRegistry(t *testing.T) {
+	r := onOneNode(t, 1, func(_ int, c *control.Record) {
+		c.State.Bytes, c.Waits = control.Sources{Peer: 100e6}, control.Waits{Reads: 10 * second, Following: 10 * second}
+	})[0]
+	if r.Reads.Source != "download of another job or step" {
+		t.Errorf("%+v", r.Reads)
 	}
 }

@@ -169,6 +169,10 @@ func (f reportFlags) query(jobs []string) (q reports.Query, since time.Time, err
 
 func (a *app) reportPeriod(ctx context.Context, q reports.Query, since time.Time, f reportFlags) error {
 	p, err := q.Period(ctx, since)
+	if errors.Is(err, control.ErrNoAgent) {
+		return a.withoutHint(control.Errorf(control.CodeNoAgent, "--since needs this node's agent or the controller's issuer, and neither answers (%v); "+
+			"on a cluster without agents, use 'muster report $(muster report -q)'", err))
+	}
 	if err != nil {
 		return err
 	}
