@@ -127,10 +127,19 @@ func countNeeded(visits []*visit) {
 		v.needed = min(v.received(), lacked, d.lacked-d.counted)
 		if v.needed > 0 {
 			d.counted += v.needed
-			d.until = max(d.until, instant(v.Began.Add(cmp.Or(measured(v.Record).Released, v.State.Took+runGap))))
+			d.until = max(d.until, instant(v.Began.Add(v.downloadTime())))
 		}
 		downloads[at] = d
 	}
+}
+
+// downloadTime returns for how long after its beginning a visit may have been fetching its image.
+func (v *visit) downloadTime() time.Duration {
+	if !v.Agentless {
+		return cmp.Or(measured(v.Record).Released, v.State.Took+runGap)
+	}
+	complete, _ := v.State.At(control.PointReady + string(control.Complete)) // its record has no end
+	return max(v.State.Took, v.Waits.Until, complete)
 }
 
 // addBytes counts what a run's origin has sent, and what it would have sent besides if each node had fetched its own data once. The
