@@ -33,13 +33,24 @@ func (r *scriptReader) apptainer(at place, args []string) (place, []string) {
 		r.job.unresolved = fmt.Errorf("line %d: Apptainer's arguments are not understood (%v); name the image on the command line", at.line, err)
 		return at, nil
 	case c.Starts():
+		r.noteSeveralPulls(at, c)
 		r.apptainerStart(at, c)
 	case c.Verb != "inspect":
+		r.noteSeveralPulls(at, c)
 		r.pull(at, c)
 	}
 	at.container = true
 	return at, args[c.Image+1:]
 }
+
+// noteSeveralPulls notes that tasks which start together all miss Apptainer's cache.
+func (r *scriptReader) noteSeveralPulls(at place, c cmdline.Command) {
+	if arg := c.ImageArg(); at.severalTasks && isRemote(arg) && !r.cached[r.apptainerImage(at, arg)] {
+		r.job.note("Without muster, each of a node's tasks may pull the image by itself, but only one pull is counted; the real wait can be several times as long.")
+	}
+}
+
+func isRemote(image string) bool { return strings.HasPrefix(image, "docker://") || isDownload(image) }
 
 // apptainerStart counts the image of a container. Apptainer converts an image from a registry to a SIF in its cache.
 func (r *scriptReader) apptainerStart(at place, c cmdline.Command) {

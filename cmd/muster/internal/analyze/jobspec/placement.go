@@ -22,12 +22,13 @@ var (
 // A place is where and how often a command runs.
 type place struct {
 	flow
-	line       uint
-	nodes      int         // The command's job or step has this many nodes; maxNodes means all nodes.
-	launched   bool        // The command runs on each of these nodes, and not only on the first.
-	assumption string      // Why the nodes are a guess, as part of a note; empty if they are known.
-	container  bool        // The command runs in a container whose image is already counted.
-	submission *submission // The background job or step that runs the command, or nil if the script waits for the command.
+	line         uint
+	nodes        int         // The command's job or step has this many nodes; maxNodes means all nodes.
+	launched     bool        // The command runs on each of these nodes, and not only on the first.
+	severalTasks bool        // Some node may run the command several times at once.
+	assumption   string      // Why the nodes are a guess, as part of a note; empty if they are known.
+	container    bool        // The command runs in a container whose image is already counted.
+	submission   *submission // The background job or step that runs the command, or nil if the script waits for the command.
 }
 
 // running returns the number of nodes that run the command.
@@ -60,7 +61,7 @@ func (r *scriptReader) behind(at place, program string, args []string) place {
 	}
 	switch {
 	case slices.Contains(mpiLaunchers, program):
-		at.launched, at.assumption = true, ""
+		at.launched, at.assumption, at.severalTasks = true, "", r.ranksPerNode(args) != 1
 		if strings.Contains(strings.Join(args, " "), " : -") {
 			at.assumption = "each program of " + program + " is assumed to run on all nodes"
 			break
@@ -170,6 +171,18 @@ func (r *scriptReader) step(at place, o options) place {
 		at.assumption = "the step is assumed to have nodes of its own"
 	}
 	return at
+}
+
+// hasSeveralTasks reports whether a step's options, or else the job's, may put more than one task on a node.
+func (r *scriptReader) hasSeveralTasks(step place, o options) bool {
+	if o["ntasks"]+o["ntasks-per-node"] == "" {
+		o = r.components[0]
+	}
+	if o["ntasks"] == "" {
+		return cmp.Or(o["ntasks-per-node"], "1") != "1"
+	}
+	tasks, err := strconv.Atoi(o["ntasks"])
+	return err != nil || tasks > min(step.nodes, cmp.Or(r.job.Nodes, r.job.guessedNodes))
 }
 
 // withoutImpliedNodes returns a step's options without those from which sbatch would derive a node count. Inside a job, srun takes the
