@@ -28,7 +28,11 @@ func (r *run) observedLoad() load {
 		ended, _ := slices.BinarySearch(ends, start+startGrain)
 		pulls = max(pulls, i+1-ended)
 	}
-	return r.loadOf(pulls, median(r.pull))
+	l := r.loadOf(pulls, median(r.pull))
+	if r.waitedInReads() { // its download began before its reads
+		l.Rate = min(l.Rate, runmark.OriginRateOf(r.ID))
+	}
+	return l
 }
 
 func (r *run) loadOf(pulls int, seconds float64) load {

@@ -290,6 +290,7 @@ func TestReadsOfIndexedImages(t *testing.T) {
 		"one long partial read": {"1+lazy" + rate: 2, "2+lazy": 1, "3+lazy" + rate: 30},
 		"long partial reads":    {"1+lazy" + rate: 100, "2+lazy" + rate: 100, "3+lazy" + rate: 100},
 		"whole reads":           {"1" + rate: 300, "2" + rate: 300, "3" + rate: 300},
+		"late whole reads":      {"1" + rate: 250, "2" + rate: 250, "3" + rate: 250},
 		"and a short job":       {"1" + rate: 300, "2" + rate: 300, "3" + rate: 300, "4+lazy": 1},
 	} {
 		var events []Event
