@@ -156,7 +156,7 @@ func (r *scriptReader) command(at place, c command) {
 				r.nested(at, words[0])
 				words = words[1:]
 			}
-		case takesQuoted && !at.container && startsContainer.MatchString(word):
+		case takesQuoted && !at.container && strings.Contains(word, " ") && namesRuntime.MatchString(word):
 			r.nested(at, word)
 		case isProgram && !at.container && isSIF(word):
 			r.use(at, r.trace(r.file(at, word)))
