@@ -13,6 +13,9 @@ import (
 	"github.com/muster-hpc/muster/report"
 )
 
+// periodLayout is the format in which a period's beginning is printed.
+const periodLayout = "2006-01-02 15:04"
+
 // shownRows is the length of each list in a period's text and page. JSON has all rows.
 const shownRows = 15
 
@@ -51,7 +54,7 @@ func (u timeUnit) format(t report.Totals) string {
 // conclusion is the headline, followed by further totals and by gaps in the data.
 func conclusion(p *report.Period) []string {
 	lines := []string{
-		fmt.Sprintf("Jobs waited %s for images since %s.", waiting(p.Totals), p.Since.Format("2006-01-02 15:04")),
+		fmt.Sprintf("Jobs waited %s for images since %s.", waiting(p.Totals), p.Since.Format(periodLayout)),
 		fmt.Sprintf("%s on %s, %d failed. Registries sent %s; sharing between nodes saved %s.", units.Count(p.Stages, "stage"),
 			units.Count(p.Hosts, "node"), p.Failed, units.Bytes(p.RegistryBytes), units.Bytes(p.SavedBytes)),
 	}

@@ -375,7 +375,7 @@ func ParseSince(text string, now time.Time) (time.Time, error) {
 	if d, err := units.ParseDuration(text, 0); err == nil && d > 0 {
 		return now.Add(-d), nil
 	}
-	for _, layout := range []string{time.DateOnly, time.DateTime, "2006-01-02T15:04:05", time.RFC3339} {
+	for _, layout := range []string{time.DateOnly, time.DateTime, periodLayout, "2006-01-02T15:04:05", time.RFC3339} {
 		if t, err := time.ParseInLocation(layout, text, now.Location()); err == nil && t.Before(now) && t.Unix() > 0 {
 			return t, nil
 		}
