@@ -94,9 +94,10 @@ func (r *scriptReader) fluxJob(at place, verb string, args, inputs []string) boo
 		r.shell.changeDir([]string{"cd", dir})
 	}
 	at = r.launch(fluxPlace(at, verb, f), o)
+	at.severalTasks = o["ntasks"]+o["ntasks-per-node"] != "" && r.hasSeveralTasks(at, o)
 	if verb == "batch" || verb == "alloc" {
 		// The new Flux instance does not run in a container itself. Its image option applies only to the jobs that it starts.
-		at.container, at.launched = false, false
+		at.container, at.launched, at.severalTasks = false, false, false
 		r.instances = append(r.instances, o)
 	}
 	switch {

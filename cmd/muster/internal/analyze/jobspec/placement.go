@@ -72,7 +72,7 @@ func (r *scriptReader) behind(at place, program string, args []string) place {
 			break
 		}
 		if ranks, err := strconv.Atoi(args[i+1]); err == nil && ranks > 0 && ranks < maxNodes {
-			at.nodes = min(at.nodes, ranks)
+			at.nodes, at.severalTasks = min(at.nodes, ranks), at.severalTasks && ranks > 1
 			if slots := r.ranksPerNode(args); slots > 1 && (ranks-1)/slots+1 < min(at.nodes, r.job.Nodes) {
 				at.nodes, at.assumption = (ranks-1)/slots+1, program+" is assumed to fill one node after another"
 			}

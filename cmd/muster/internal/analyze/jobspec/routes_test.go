@@ -36,6 +36,7 @@ var routeExamples = []struct{ script, want, note string }{
 	{"srun -n16 apptainer pull /tmp/a.sif docker://a\nsrun apptainer run /tmp/a.sif", "a 0", "each of a node's tasks"},
 	{"#SBATCH --ntasks-per-node=4\nsrun -n8 apptainer pull /tmp/a.sif docker://a\nsrun apptainer run /tmp/a.sif", "a 0", ""},
 	{"clush -w n[1-8] \"enroot import -o /raid/a.sqsh docker://a\"\nsrun --container-image=/raid/a.sqsh x", "a 0", "clush is assumed"},
+	{"flux run -N4 -n16 apptainer run docker://a", "a 4", "each of a node's tasks"},
 	{"muster stage a:1 --hosts n[1-8]\nsrun --image=b x", "b 0", "'muster stage'"},
 	{"export PYXIS_CONTAINER_IMAGE=a\nsrun -N2 x\nsrun -N1 --container-image=b x\nunset PYXIS_CONTAINER_IMAGE\nsrun x", "a 2, b 1", ""},
 	{"PYXIS_CONTAINER_IMAGE=a srun -N2 x\nsrun x", "a 2", ""},
