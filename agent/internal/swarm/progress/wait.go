@@ -154,6 +154,17 @@ func (t *Tracker) AddReadWait(metric *telemetry.Waiting, added time.Duration) {
 	metric.Add(&w.readAccount, added)
 }
 
+// noteStartDowntime takes as much of the registry's downtime as callers may have waited for. A prefetch has none.
+func (t *Tracker) noteStartDowntime() {
+	w := &t.waits
+	waited := w.reads
+	for _, span := range t.spans() {
+		waited += span.End - span.Start
+	}
+	w.downtimeSeen = t.downtime()
+	w.downtime = min(w.downtimeSeen, waited)
+}
+
 // addReadDowntime takes as much of the registry's new downtime as reads may have waited for. They have waited some more after a pause.
 func (w *waitLog) addReadDowntime(total, waited, pause time.Duration) {
 	if pause >= time.Second {

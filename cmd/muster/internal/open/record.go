@@ -40,11 +40,10 @@ func isNoticeable(waited launch.Waited, start time.Duration) bool {
 // containers would flood the home directory with writes.
 type soloRecord struct {
 	jobswarm.Recorder
-	image        *image.Image
-	record       control.Record
-	fetching     stopwatch.Stopwatch // runs while a request for layer data is in progress
-	silence      stopwatch.Silence
-	waitingSince atomic.Int64 // of the requests since the last one that succeeded, in nanoseconds after the record began; or 0
+	image    *image.Image
+	record   control.Record
+	fetching stopwatch.Stopwatch // runs while a request for layer data is in progress
+	silence  originSilence
 
 	// The attempts to share the image that have failed, the end of the last one, and its error.
 	attempts     []control.Phase
@@ -179,15 +178,10 @@ func (s *soloRecord) observe(o *image.Options, fromCaches *atomic.Int64) {
 		switch e.Kind {
 		case fetch.Started:
 			s.fetching.Start()
-			s.waitingSince.CompareAndSwap(0, int64(time.Since(s.record.Began)))
-		case fetch.Arrived:
-			s.silence.End(s.record.Began.Add(time.Duration(s.waitingSince.Load())))
 		case fetch.Ended:
 			s.fetching.Stop()
-			if e.Err == nil || errors.Is(e.Err, context.Canceled) {
-				s.waitingSince.Store(0)
-			}
 		}
+		s.silence.observe(e)
 		if notifyCaller != nil {
 			notifyCaller(e)
 		}
