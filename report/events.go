@@ -34,6 +34,8 @@ func Events(r *Report, s Site) (events []costmodel.Event) {
 		run += runmark.FromPeers
 	case r.isUnindexed:
 		run += runmark.NoIndex
+	case r.isLazy && r.waitedForData && r.originRate == 0: // its time is neither a mount's nor a download's
+		run += runmark.Disrupted
 	default:
 		if r.isLazy {
 			run += runmark.Lazy

@@ -98,7 +98,7 @@ func (c *Collector) Add(h control.HostRecords) {
 			continue
 		}
 		r.State.Host, r.Nodes, r.Hosts, r.State.Late = h.Host, max(r.Nodes, len(r.Hosts)), nil, nil
-		if r.StartWait != nil { // a period has many records, and does not need their phases
+		if r.StartWait != nil && !r.Agentless { // agents have many records, whose phases a period does not need
 			r.State.Phases = nil
 		}
 		c.stages[r.ID] = append(c.stages[r.ID], r)

@@ -77,7 +77,7 @@ func (e explainer) readSource() string {
 		return sourcePaused + paused
 	case writer.Waits.Work.Write.Seconds() >= max(slowStart, r.Reads.Seconds*3/4): // other jobs' writes count too
 		return sourceDisk + writer.State.Host
-	case e.most((*visit).downtimeOfReads) >= enough*r.Reads.Seconds:
+	case e.originWasDownForReads():
 		return originOf(r.Image)
 	case r.slowSender != "":
 		return sourceLink + r.slowSender
@@ -133,9 +133,20 @@ func (v *visit) originWaitOfReads() float64 {
 	return wait
 }
 
-// downtimeOfReads returns the seconds of the origin's outages that cannot have been part of the start.
-func (v *visit) downtimeOfReads() float64 {
-	return measured(v.Record).Downtime.Seconds() - length(v.own)
+// originWasDownForReads reports whether most nodes that use the origin got nothing from it for much of the reads' time. For only some,
+// their links may have been down.
+func (e explainer) originWasDownForReads() bool {
+	var fetchers, starved int
+	for _, v := range e.run {
+		afterStart := measured(v.Record).Downtime.Seconds() - length(v.own)
+		if afterStart >= enough*e.r.Reads.Seconds {
+			starved++
+		}
+		if afterStart > 0 || v.State.Bytes.Origin > 0 {
+			fetchers++
+		}
+	}
+	return 2*starved > fetchers
 }
 
 // originRate returns the registry's rate if that has delayed the reads, and otherwise 0.

@@ -69,12 +69,13 @@ type Report struct {
 	Instance string   `json:"instance,omitempty"` // the hosts' instance type, if the scheduler knows it and all have the same
 	Notes    []string `json:"notes,omitempty"`    // what is missing or assumed
 
-	isPull       bool    // see control.PartPull
-	slowSender   string  // during the reads
-	originRate   float64 // B/s, if reads have waited for the registry
-	wasDisrupted bool    // see runmark.Disrupted
-	isUnindexed  bool    // the mount has waited for the download
-	isLazy       bool    // a node has waited for only a part of it
+	isPull        bool    // see control.PartPull
+	slowSender    string  // during the reads
+	originRate    float64 // B/s, if reads have waited for the registry
+	wasDisrupted  bool    // see runmark.Disrupted
+	isUnindexed   bool    // the mount has waited for the download
+	isLazy        bool    // a node has waited for only a part of it
+	waitedForData bool    // see visit.waitedLongForData
 }
 
 // IsPull reports whether the job converted the image to a file, and did not mount it.
@@ -212,6 +213,7 @@ func (r *Report) add(v *visit, e *Earlier) {
 	r.isPull = r.isPull || v.phases[control.PartPull] > 0
 	r.isUnindexed = r.isUnindexed || v.awaitedWholeImage()
 	r.isLazy = r.isLazy || v.awaitedOnlyAPart()
+	r.waitedForData = r.waitedForData || v.waitedLongForData()
 	r.addReuse(&h, c.State, began)
 	if note := c.State.Fallback; note != "" && !slices.Contains(r.Notes, note) {
 		r.Notes = append(r.Notes, note)

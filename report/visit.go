@@ -142,6 +142,12 @@ func (v *visit) awaitedOnlyAPart() bool {
 
 func (v *visit) reads() float64 { return max(v.Waits.Reads, 0).Seconds() }
 
+// waitedLongForData reports whether reads, or a layer without an index, have made a visit slow.
+func (v *visit) waitedLongForData() bool {
+	waitedForLayer := measured(v.Record).Unindexed != "" && v.took() >= slowStart
+	return waitedForLayer || v.reads() >= slowStart
+}
+
 // noticeableDelay returns the seconds from which a delay distorts the time of a visit's download.
 func (v *visit) noticeableDelay() float64 { return max(slowStart, (v.took()+v.reads())/10) }
 

@@ -213,7 +213,7 @@ func TestReadsOfABatchScript(t *testing.T) {
 
 // The mount has waited 10 s for a layer without an index. The other layers may take much longer.
 func TestOnlyAWholeDownloadIsMarked(t *testing.T) {
-	for complete, want := range map[time.Duration]string{11 * second: "+no-index", 100 * second: "+lazy"} {
+	for complete, want := range map[time.Duration]string{11 * second: "+no-index", 100 * second: "+disrupted"} {
 		r := onOneNode(t, 1, func(_ int, c *control.Record) {
 			c.StartWait.Unindexed, c.State.Took, c.State.Bytes = c.Image, 10*second, control.Sources{Origin: 100e6}
 			c.State.Phases = []control.Phase{{Name: control.PointResolved}, {Name: control.PointReady + string(control.Complete), Start: complete, End: complete}}
@@ -340,5 +340,14 @@ func TestLoneFollowerDoesNotBlameTheRegistry(t *testing.T) {
 	})[0]
 	if r.Reads.Source != "download of another job or step" {
 		t.Errorf("%+v", r.Reads)
+	}
+}
+
+func TestShortStartIsMarkedLazy(t *testing.T) {
+	r := onOneNode(t, 1, func(_ int, c *control.Record) {
+		c.StartWait.Spans, c.State.Took, c.State.Phases, c.State.Bytes = []control.Phase{{End: second}}, second, nil, control.Sources{Origin: 10e6}
+	})[0]
+	if run := report.Events(r, report.Site{})[0].Run; !strings.HasSuffix(run, "+lazy") {
+		t.Error(run)
 	}
 }
