@@ -66,7 +66,7 @@ With neither, lists the jobs recorded on this node. Users see their own jobs; ro
 			defer client.Close()
 			q.Client = client
 			q.Controller, q.Slurm = sync.OnceValue(func() reports.Source { return a.reportService(cmd.Context()) }), slurmClient()
-			q.Own, q.Notes = jobswarm.History{}, a.notes()
+			q.Own, q.Notes, q.HasIssuer = jobswarm.History{}, a.notes(), a.cfg.Cluster.Issuer != ""
 			if !a.quiet && render.IsTerminal(a.err) {
 				q.Progress = a.err
 			}

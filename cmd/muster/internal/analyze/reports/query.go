@@ -31,6 +31,7 @@ type Query struct {
 	Client Source
 	// Controller returns the issuer's Service, or nil if there is none. It is called only when needed, and may be nil.
 	Controller func() Source
+	HasIssuer  bool        // The settings name an issuer. Otherwise Controller may be a guess.
 	Own        Source      // the user's jobs that ran without agents; may be nil
 	Slurm      SlurmClient // nil without Slurm
 	Hosts      []string
@@ -176,7 +177,8 @@ func (q Query) askController(ctx context.Context, meanings [][]stagedJob, local 
 		defer cancel()
 	}
 	remote, err := q.findAt(ctx, q.controller(), meanings)
-	if hasAllJobs && err != nil && !isNotFound(err) {
+	shouldHaveAnswered := q.HasIssuer || errors.Is(err, context.DeadlineExceeded)
+	if hasAllJobs && shouldHaveAnswered && err != nil && !isNotFound(err) {
 		q.note("steps that ran without this node may be missing, because the controller did not answer: %v", err)
 	}
 	if countStages(remote) >= countStages(local) { // it also has a stage's earlier runs, and copies of lost records

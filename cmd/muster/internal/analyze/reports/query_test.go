@@ -146,10 +146,12 @@ func TestPeriodHasTheWaitsWithoutAgents(t *testing.T) {
 }
 
 func TestSaysThatTheControllerIsDown(t *testing.T) {
-	var notes strings.Builder
-	q := Query{Client: stagesOn{"a,b"}, Controller: func() Source { return waitsOn{} }, Notes: &notes}
-	if _, err := q.find(t.Context(), "7"); err != nil || !strings.Contains(notes.String(), "may be missing") {
-		t.Errorf("%q, %v", &notes, err)
+	for _, hasIssuer := range []bool{true, false} {
+		var notes strings.Builder
+		q := Query{Client: stagesOn{"a,b"}, Controller: func() Source { return waitsOn{} }, HasIssuer: hasIssuer, Notes: &notes}
+		if _, err := q.find(t.Context(), "7"); err != nil || strings.Contains(notes.String(), "may be missing") != hasIssuer {
+			t.Errorf("with an issuer: %v: %q, %v", hasIssuer, &notes, err)
+		}
 	}
 }
 
