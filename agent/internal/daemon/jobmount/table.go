@@ -76,11 +76,12 @@ func (t *Table) Squashfs(ctx context.Context, c control.Caller, q control.Squash
 		if s.Phase == control.PhaseFailed {
 			return r, &control.Error{Text: s.Error, Code: max(s.Code, control.CodeOther)}
 		}
-		j.Session.SelectExact(false) // the kernel reads the file across tar headers, which donors lack
-		img, err := j.LoadImage(ctx)
-		if err = cmp.Or(err, context.Cause(j.Context())); err == nil {
-			r.Path, err = Of(j).Squashfs(ctx, Of(j).spec(img))
+		img, err := j.LoadImage(ctx) // until then, a job that was restored after a restart has no session
+		if err = cmp.Or(err, context.Cause(j.Context())); err != nil {
+			return r, err
 		}
+		j.Session.SelectExact(false) // the kernel reads the file across tar headers, which donors lack
+		r.Path, err = Of(j).Squashfs(ctx, Of(j).spec(img))
 		return r, err
 	}
 	return r, control.Errorf(control.CodeNotFound, "image %s is not mounted on node %s for job %s", ref, t.swarm.Node.Name, q.Job)
