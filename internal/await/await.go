@@ -95,6 +95,20 @@ func (g *Group) Go(f func()) (started bool) {
 	return !g.closed
 }
 
+// Do is like Go, but runs f in the caller's goroutine.
+func (g *Group) Do(f func()) (ran bool) {
+	g.mu.Lock()
+	if g.closed {
+		g.mu.Unlock()
+		return false
+	}
+	g.wg.Add(1)
+	g.mu.Unlock()
+	defer g.wg.Done()
+	f()
+	return true
+}
+
 // Close waits for the running goroutines.
 func (g *Group) Close() {
 	g.mu.Lock()

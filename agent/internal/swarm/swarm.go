@@ -54,6 +54,7 @@ type Swarm struct {
 	ctx          context.Context // of all jobs
 	cancel       context.CancelCauseFunc
 	work         await.Group // of jobs; requests may arrive until the connections are closed
+	retiring     await.Group // requests that have taken a job out of the table, and still write its records
 	draining     atomic.Bool
 	refused      atomic.Pointer[refusal] // the latest
 	policyFailed atomic.Int64            // Unix time
@@ -159,6 +160,7 @@ func (sw *Swarm) Stop() {
 // Close closes the peer connections and releases what the stopped jobs hold. Their consumers keep the images.
 func (sw *Swarm) Close() {
 	sw.Node.Close()
+	sw.retiring.Close()
 	for _, j := range sw.Jobs() {
 		j.release()
 	}

@@ -3,7 +3,9 @@ package swarm
 import (
 	"errors"
 	"strconv"
+	"sync/atomic"
 	"testing"
+	"time"
 
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/internal/swarm/resolve"
@@ -48,6 +50,28 @@ func TestJobDroppedAfterStopIsLeftForClose(t *testing.T) {
 	sw.drop(j)
 	if sw.Job(j.ID) != j {
 		t.Error("the job has left the table, so nothing will close its files")
+	}
+}
+
+// A lease that ends while the agent stops has left the table before it has written its records.
+func TestCloseWaitsForAJobThatIsEnding(t *testing.T) {
+	sw := newSwarm(t, peer.NewMemory(), "n0", nil)
+	j := sw.newJob("job", resolve.Request{Job: "job", Announced: true})
+	close(j.finished)
+	sw.jobs[j.ID] = j
+	releasing := make(chan struct{})
+	var isReleased atomic.Bool
+	j.release = func() {
+		close(releasing)
+		time.Sleep(100 * time.Millisecond)
+		isReleased.Store(true)
+	}
+	go func() { _ = sw.End(j) }()
+	<-releasing
+	sw.Stop()
+	sw.Close()
+	if !isReleased.Load() {
+		t.Error("Close has returned while the job still used the store")
 	}
 }
 

@@ -213,6 +213,15 @@ func (sw *Swarm) retire(ctx context.Context, j *Job, keepIdle bool, deleteFiles 
 	if busy, err = j.Consumer.Release(keepIdle); err != nil {
 		return busy, err
 	}
+	hasEnded := sw.retiring.Do(func() { sw.finishRetiring(j, deleteFiles) })
+	if !hasEnded {
+		return busy, errStopped
+	}
+	return busy, nil
+}
+
+// finishRetiring takes a job out of the table, saves its records and releases its blobs.
+func (sw *Swarm) finishRetiring(j *Job, deleteFiles func()) {
 	sw.mu.Lock()
 	sw.forget(j)
 	sw.mu.Unlock()
@@ -228,5 +237,4 @@ func (sw *Swarm) retire(ctx context.Context, j *Job, keepIdle bool, deleteFiles 
 		sw.leftCrowd.Store(j.Session.Plan.Me >= cluster.EnoughHolders)
 		sw.Node.AnnounceSoon()
 	}
-	return busy, nil
 }
