@@ -120,7 +120,7 @@ func (t *Tracker) Reach(r, want control.Ready) (finished bool) {
 			return
 		}
 		s.Phase, s.Took, s.Present, t.work = control.PhaseDone, now, s.Total, &work
-		t.noteStartDowntime()
+		t.noteDowntime(0)
 		t.busyUntilReady, t.followedUntilReady = t.RegistryBusy.Elapsed(), t.Following.Elapsed()
 		if t.peersUntilReady == nil { // programs may read from now on, even if a later step asks for more
 			t.peersUntilReady = t.PeerPace.byPeer()

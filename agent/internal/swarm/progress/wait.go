@@ -32,6 +32,7 @@ type waitLog struct {
 	failedAt     time.Duration
 	downtime     time.Duration // the part of Tracker.downtime in which the job waited
 	downtimeSeen time.Duration // Tracker.downtime when the job last waited
+	spansSeen    time.Duration // the sum of the spans at that time
 
 	reads    time.Duration
 	lastRead time.Duration // when reads were last reported
@@ -60,7 +61,7 @@ func (t *Tracker) BeginWait(metric *telemetry.Waiting, step string, waited time.
 	isOver, missed := t.state.Done() || w.released > 0, t.missedWait()
 	w.handedOver = w.handedOver || w.isBetweenSpans()
 	if len(w.spans) == 0 && w.open == nil {
-		w.step, w.prefetched = step, t.Received()
+		w.step, w.prefetched, w.downtimeSeen = step, t.Received(), t.downtime()
 	} else if isOver && missed == 0 {
 		return func() {}
 	} else if isOver {
@@ -148,30 +149,34 @@ func (t *Tracker) AddReadWait(metric *telemetry.Waiting, added time.Duration) {
 	}
 	w.written = written
 	if added > 0 {
-		w.addReadDowntime(t.downtime(), added, now-w.lastRead-added)
+		if pause := now - w.lastRead - added; pause >= time.Second {
+			w.streak = 0
+		}
+		w.streak += added
+		t.noteDowntime(w.streak)
 	}
 	w.reads, w.lastRead = w.reads+added, now
 	metric.Add(&w.readAccount, added)
 }
 
-// noteStartDowntime takes as much of the registry's downtime as callers may have waited for. A prefetch has none.
-func (t *Tracker) noteStartDowntime() {
+// awaitedDowntime returns as much of the registry's downtime as the job may have waited for: in its spans, or in reads that have
+// just waited for some time. A prefetch has none.
+func (t *Tracker) awaitedDowntime(reads time.Duration) time.Duration {
 	w := &t.waits
-	waited := w.reads
-	for _, span := range t.spans() {
-		waited += span.End - span.Start
-	}
-	w.downtimeSeen = t.downtime()
-	w.downtime = min(w.downtimeSeen, waited)
+	return w.downtime + min(t.downtime()-w.downtimeSeen, t.sumOfSpans()-w.spansSeen+reads)
 }
 
-// addReadDowntime takes as much of the registry's new downtime as reads may have waited for. They have waited some more after a pause.
-func (w *waitLog) addReadDowntime(total, waited, pause time.Duration) {
-	if pause >= time.Second {
-		w.streak = 0
+// noteDowntime settles the downtime until now, so that later waits are not attributed to it.
+func (t *Tracker) noteDowntime(reads time.Duration) {
+	w := &t.waits
+	w.downtime, w.downtimeSeen, w.spansSeen = t.awaitedDowntime(reads), t.downtime(), t.sumOfSpans()
+}
+
+func (t *Tracker) sumOfSpans() (sum time.Duration) {
+	for _, span := range t.spans() {
+		sum += span.End - span.Start
 	}
-	w.streak += waited
-	w.downtime, w.downtimeSeen = w.downtime+min(total-w.downtimeSeen, w.streak), total
+	return sum
 }
 
 // Retrying records that a request to the image's origin has failed or, with nil, that it is being repeated.
@@ -246,7 +251,7 @@ func (t *Tracker) StartWait() (_ *control.StartWait, step string) {
 		Downtime: t.waits.downtime, LaterHelper: t.waits.laterHelper,
 	}
 	if t.state.Phase != control.PhaseDone {
-		w.Fetching, w.Downtime = t.RegistryBusy.Elapsed(), t.downtime()
+		w.Fetching, w.Downtime = t.RegistryBusy.Elapsed(), t.awaitedDowntime(0)
 	}
 	return w, t.waits.step
 }

@@ -102,3 +102,23 @@ func TestDowntimeCountsOnlyIfReadsWaitedForIt(t *testing.T) {
 		})
 	}
 }
+
+// The registry is silent for a minute of a prefetch. The job then waits for 5 s, and a later step for 5 s more.
+func TestDowntimeOfAPrefetchIsNotTheJobs(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		p, metric := New("node", func() (time.Duration, int64) { return 0, 0 }, neverPaused), new(telemetry.Waiting)
+		time.Sleep(time.Minute)
+		p.RegistrySilent.End(p.Began)
+		for _, ready := range []control.Ready{control.Mounted, control.Complete} {
+			p.Update(func(s *control.HostState) { s.Phase = "fetch" })
+			end := p.BeginWait(metric, "0", 0)
+			time.Sleep(5 * time.Second)
+			during, _ := p.StartWait()
+			p.Reach(ready, ready)
+			end()
+			if after, _ := p.StartWait(); during.Downtime != 0 || after.Downtime != 0 {
+				t.Errorf("%s: %v of downtime, and then %v", ready, during.Downtime, after.Downtime)
+			}
+		}
+	})
+}

@@ -10,8 +10,9 @@ import (
 	"github.com/muster-hpc/muster/internal/stopwatch"
 )
 
-// maxRetryPause is the longest time after a failed request in which the next one is taken to repeat it.
-const maxRetryPause = 30 * time.Second
+// maxRetryPause is the longest time after a failed request in which the next one is taken to repeat it. Package fetch
+// pauses for up to 7.5 s.
+const maxRetryPause = 8 * time.Second
 
 // An originSilence measures from an image's fetch events for how long requested data did not arrive.
 type originSilence struct {
@@ -37,8 +38,11 @@ func (s *originSilence) observe(e fetch.Event) {
 		s.failedAt = time.Time{}
 	case fetch.Ended:
 		s.open--
-		if e.Err != nil && !errors.Is(e.Err, context.Canceled) {
+		switch isCancelled := errors.Is(e.Err, context.Canceled); {
+		case e.Err != nil && !isCancelled:
 			s.failedAt = time.Now()
+		case isCancelled && s.open == 0: // nobody waits any longer
+			s.failedAt = time.Time{}
 		}
 	}
 }

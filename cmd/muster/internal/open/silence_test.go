@@ -23,6 +23,9 @@ func TestOnlyWaitsAreSilence(t *testing.T) {
 		cancelled, failed := fetch.Event{Kind: fetch.Ended, Err: context.Canceled}, fetch.Event{Kind: fetch.Ended, Err: io.ErrUnexpectedEOF}
 		after(0, started, arrived, ended)
 		after(time.Hour, started, started, cancelled, arrived, ended, started, failed)
+		after(time.Hour, started, failed, started, cancelled)
+		after(3*time.Second, started, arrived, ended, started, failed)
+		after(25*time.Second, started, arrived, ended)
 		after(time.Hour, started, failed)
 		after(5*time.Second, started, arrived, ended)
 		if s.Elapsed() != 5*time.Second {
