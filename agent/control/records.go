@@ -42,7 +42,7 @@ type Record struct {
 	Step string `json:"step,omitempty"`
 	// Agentless says that the job's own processes fetched the image.
 	Agentless bool `json:"agentless,omitempty"`
-	// WaitOnly says that a command waited, and staged nothing. Those of the stage's nodes that did not wait have no record.
+	// WaitOnly says that the nodes did not stage the image together. Those of the stage's nodes that did not wait have no record.
 	WaitOnly bool `json:"waitOnly,omitempty"`
 }
 

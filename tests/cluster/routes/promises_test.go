@@ -497,4 +497,29 @@ func reportHasJob(c *cell) {
 	if !readsWaited.MatchString(text) {
 		c.errorf("the report does not say that reads waited: %s", text)
 	}
+	if c.route.isCommand() && c.route.opens(registryImage) && c.nodes > 1 {
+		c.part("sharing is off", func() { reportHasUnsharedStep(c) })
+	}
+}
+
+func reportHasUnsharedStep(c *cell) {
+	const delay = 2500 * time.Millisecond
+	src := c.newSource(small)
+	c.site.Origin.Inject(src.dataRequests(), 0, registry.Delay(delay))
+	j := c.submit(src, "export MUSTER_RUN_SHARE=false")
+	j.start(stepOptions{}).read(src.early).end()
+	j.end()
+	out, err := c.site.run(c.user, c.site.login, "muster report -q --json "+j.id())
+	if err != nil {
+		c.fatalf("the report does not know the job: %v", err)
+	}
+	var stages []report.Report
+	c.must(json.Unmarshal([]byte(out), &stages))
+	var waiting float64
+	for _, r := range stages {
+		waiting += r.Waiting + r.Overlap
+	}
+	if waiting < delay.Seconds()*float64(c.nodes) {
+		c.errorf("%d nodes waited at least %v, but the report has %.1f node-seconds: %s", c.nodes, delay, waiting, out)
+	}
 }

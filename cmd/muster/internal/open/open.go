@@ -94,6 +94,9 @@ func (p Opener) Open(ctx context.Context, l *launch.Launch, name string, o image
 	if l != nil && l.Job != "" {
 		p.solo = newSoloRecord(*l, ref.String())
 		p.solo.observe(&o, p.fromCaches)
+		if len(l.Nodes) > 0 && !p.shares(o) {
+			p.joinStage(p.solo, *l, "unshared")
+		}
 	}
 	img, leave, err := p.open(ctx, l, name, ref, o)
 	if err == nil && l != nil && ref.Digest == "" && !ref.IsLocal() {

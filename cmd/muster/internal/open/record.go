@@ -49,24 +49,23 @@ type soloRecord struct {
 	attempts     []control.Phase
 	aloneFrom    time.Duration
 	failure      string
+	wentDirect   bool // the node has turned to the image's origin
 	endedAtAgent bool // the start was cancelled while the agent, which has the record, was staging the image
 	wasRefused   bool // by the agent or the other tasks, whose record then says that the start has failed
 }
 
-// record completes the record of a start. A parallel launch gets one only after a fallback, because its swarm has recorded the rest.
+// record completes the record of a start. A swarm records what it has staged, and its own failures.
 func (p Opener) record(s *soloRecord, l launch.Launch, img *image.Image, direct bool, err error) {
 	unshared, _ := errors.AsType[fallbackError](err)
-	isSingle := len(l.Nodes) == 0
-	waitedAlone := len(s.attempts) > 0 && time.Since(s.record.Began)-s.aloneFrom >= SlowStart
-	lacksRecord := isSingle || waitedAlone
+	waitedAlone := s.wentDirect && time.Since(s.record.Began)-s.aloneFrom >= SlowStart
+	lacksRecord := len(l.Nodes) == 0 || waitedAlone
 	switch {
 	case unshared.sentence != "":
 		s.record.State.Fallback, s.record.State.Took = unshared.sentence, time.Since(s.record.Began)
 		s.endStart(control.StartWait{}, "")
 	case err != nil && lacksRecord && !p.StagedOnly && !s.endedAtAgent:
 		s.failed(err)
-	case err != nil || !direct:
-	case isSingle || img.Fallback != "" || s.wasRefused:
+	case err == nil && direct:
 		s.record.State.Fallback, s.record.State.Offline = img.Fallback, img.Offline
 		s.opened(img)
 	}
@@ -85,12 +84,10 @@ func (p Opener) RecordWaited(name string, waited launch.Waited, outcome error) {
 	l.Waited = waited
 	record := newSoloRecord(l, ref.String())
 	if launch.IsParallel() {
-		id := l.Job + "/" + store.Key(fmt.Sprintln("waited", l.Step, ref))[:16]
-		isFirst := p.claimOnNode(id)
+		isFirst := p.joinStage(record, l, "waited")
 		if !isFirst || len(l.Nodes) == 0 {
 			return
 		}
-		record.Launch, record.record.ID, record.record.Hosts = l, id, l.Nodes // one stage for the whole step
 	}
 	if l.Job == "" {
 		return
@@ -131,6 +128,16 @@ func (p Opener) recordAtAgent(s *soloRecord, outcome error) error {
 	ctx, cancel := context.WithTimeout(context.Background(), lifecycle.MaxDelay)
 	defer cancel()
 	return client.OwnWait(ctx, q)
+}
+
+// joinStage makes a record part of one stage for all nodes of a step, unless this node already has a record of that kind in it.
+func (p Opener) joinStage(s *soloRecord, l launch.Launch, kind string) (isFirst bool) {
+	id := l.Job + "/" + store.Key(fmt.Sprintln(kind, l.Step, s.record.Image))[:16]
+	isFirst = p.claimOnNode(id)
+	if isFirst {
+		s.Launch, s.record.ID, s.record.Hosts, s.record.WaitOnly = l, id, l.Nodes, true
+	}
+	return isFirst
 }
 
 // claimOnNode reports whether this task is the first on its node to claim a subject.

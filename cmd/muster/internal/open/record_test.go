@@ -35,6 +35,7 @@ func TestLastAttemptOfAParallelLaunchCounts(t *testing.T) {
 			stages := []control.Record{failIn("agent", 37*time.Second), failIn("tasks", 33*time.Second)}
 			stages[0].Share = &control.WaitShare{Start: 37 * time.Second}
 			hosts := []control.HostRecords{{Host: l.Self, Records: stages}}
+			s.wentDirect = true
 			time.Sleep(alone)
 			Opener{}.record(s, l, nil, true, origin.ErrUnreachable)
 			want := time.Since(began).Seconds()

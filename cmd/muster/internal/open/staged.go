@@ -142,6 +142,9 @@ func (s *start) open(ctx context.Context) (img *image.Image, leave func(), err e
 		}
 		return nil, nil, s.reason
 	case way == direct:
+		if s.solo != nil {
+			s.solo.wentDirect = true
+		}
 		if s.isLike(s.tasksErr, origin.ErrUnreachable) && s.wrappersCopyIsNewer() { // the one version that all nodes have
 			s.options.LastDigest = ""
 		}
