@@ -76,11 +76,12 @@ const unpackRatio = 2.5
 // pullBound is the least time in which every host can download a share of an image from a source of the given total
 // rate, and inflate and write the given multiples of the image's compressed size.
 func (v values) pullBound(p piece, source, download, inflate, write float64) float64 {
+	bytes := p.newBytes * p.use.copies()
 	return max(
-		download*p.newBytes/min(v[ParamLink], source/float64(p.hosts)),
+		download*bytes/min(v[ParamLink], source/float64(p.hosts)),
 		download*p.largest/v[ParamResponse],
-		inflate*p.newBytes/v[ParamInflate]/v[ParamCores],
-		write*p.newBytes/v[ParamDisk],
+		inflate*bytes/v[ParamInflate]/v[ParamCores],
+		write*bytes/v[ParamDisk],
 	)
 }
 
@@ -101,6 +102,9 @@ func (s *Scenario) knownLimits(v values) values {
 
 // withoutMuster evaluates the strategies in which each host fetches for itself.
 func (s *Scenario) withoutMuster(strategy string, p piece, v, known values) start {
+	if !pullsWhole(strategy) { // a node's tasks share a mount
+		p.use.PullsPerNode = 0
+	}
 	small, limits := p.newBytes/v[ParamRate], v
 	if p.pull > 0 {
 		small, limits = p.smallPull*v[ParamPullFactor], known
@@ -109,7 +113,7 @@ func (s *Scenario) withoutMuster(strategy string, p piece, v, known values) star
 	if p.pull > 0 && s.Parameters[ParamGrowth].Origin != Given {
 		pull = p.pull * v[ParamPullFactor]
 	}
-	all, origin, touched := float64(p.hosts)*p.newBytes, v[ParamOrigin], v[ParamTouched]
+	all, origin, touched := float64(p.hosts)*p.newBytes*p.use.copies(), v[ParamOrigin], v[ParamTouched]
 	unpackIn := func(factor float64) float64 {
 		transfer := min(pull, p.newBytes/v[ParamLink])
 		return transfer + (pull-transfer)*factor

@@ -13,7 +13,11 @@ type Use struct {
 	Compresses bool `json:"compresses,omitempty"`
 	// Repeats is the number of further steps, each of which unpacks the image again.
 	Repeats int `json:"repeats,omitempty"`
+	// PullsPerNode is the number of a node's tasks that each pull the image at the same time. Zero means one.
+	PullsPerNode int `json:"pulls_per_node,omitempty"`
 }
+
+func (u Use) copies() float64 { return float64(max(1, u.PullsPerNode)) }
 
 // A Conversion says when an image becomes a file on the shared file system.
 type Conversion string
@@ -62,15 +66,15 @@ func (s *Scenario) readConverted(strategy string, p piece, v, known values) (t s
 		t = s.withoutMuster(strategy, alone, v, known)
 		t.seconds += max(v.compress(p), write)
 	case p.use.Conversion == DownloadedInJob:
-		t = start{seconds: max(v.pullBound(alone, v[ParamOrigin], 1, 0, 0), write), egress: p.newBytes}
+		t = start{seconds: max(v.pullBound(alone, v[ParamOrigin], 1, 0, 0), write), egress: p.newBytes * p.use.copies()}
 	}
 	t.seconds += v.readImageFile(p, v[ParamSquashSize])
 	return t
 }
 
-// compress is the time for a node to make a squashfs of an image.
+// compress is the time for a node to make a squashfs of each copy that it pulls.
 func (v values) compress(p piece) float64 {
-	return p.bytes * unpackRatio / compressRate / v[ParamCores]
+	return p.use.copies() * p.bytes * unpackRatio / compressRate / v[ParamCores]
 }
 
 // readImageFile is like readSquashfs, but also for a file that the nodes read whole.

@@ -54,6 +54,9 @@ func (r *Request) withRoutes(images []costmodel.Image) []costmodel.Image {
 		}
 		use := r.useOf(refs[img.Name])
 		img.Use = costmodel.Use{ReadWhole: use.ReadWhole, Repeats: use.Repeats}
+		if img.File == "" {
+			img.Use.PullsPerNode = use.PullsPerNode
+		}
 		switch {
 		case img.File != "":
 		case use.Route == jobspec.Converted && use.IsDownload():
@@ -111,6 +114,9 @@ func (r *Request) routeNotes(images []costmodel.Image) (notes []string) {
 		}
 		if img.Use.Compresses {
 			add("Without muster, every node that pulls the image also converts it to a file.")
+		}
+		if img.Use.PullsPerNode > 1 {
+			add(fmt.Sprintf("Without muster, each of a node's %d tasks pulls %s by itself.", img.Use.PullsPerNode, img.Name))
 		}
 		if img.Use.Repeats > 0 {
 			add(fmt.Sprintf("Pyxis unpacks %s again for %s; --container-name would avoid that.", img.Name, units.Count(img.Use.Repeats, "further step")))

@@ -33,24 +33,35 @@ func (r *scriptReader) apptainer(at place, args []string) (place, []string) {
 		r.job.unresolved = fmt.Errorf("line %d: Apptainer's arguments are not understood (%v); name the image on the command line", at.line, err)
 		return at, nil
 	case c.Starts():
-		r.noteSeveralPulls(at, c)
+		r.countPullsOfTasks(at, c)
 		r.apptainerStart(at, c)
 	case c.Verb != "inspect":
-		r.noteSeveralPulls(at, c)
+		r.countPullsOfTasks(at, c)
 		r.pull(at, c)
 	}
 	at.container = true
 	return at, args[c.Image+1:]
 }
 
-// noteSeveralPulls notes that tasks which start together all miss Apptainer's cache.
-func (r *scriptReader) noteSeveralPulls(at place, c cmdline.Command) {
-	if arg := c.ImageArg(); at.severalTasks && isRemote(arg) && !r.cached[r.apptainerImage(at, arg)] {
+// countPullsOfTasks counts a pull for each task of a node, because tasks that start together all miss Apptainer's cache.
+func (r *scriptReader) countPullsOfTasks(at place, c cmdline.Command) {
+	arg := c.ImageArg()
+	if !strings.HasPrefix(arg, "docker://") && !isDownload(arg) {
+		return
+	}
+	ref := r.apptainerImage(at, arg)
+	isPulledBefore := slices.ContainsFunc(r.job.Images, func(i Image) bool { return i.Ref == ref && i.Nodes >= at.running() })
+	isInSharedCache := r.cached[ref] && !r.hasLocalCache()
+	isCached := isInSharedCache || isPulledBefore
+	switch {
+	case isCached && !r.isOn(c, "disable-cache"):
+	case at.tasks == unknownTasks:
 		r.job.note("Without muster, each of a node's tasks may pull the image by itself, but only one pull is counted; the real wait can be several times as long.")
+	case at.tasks > 1:
+		image := r.job.image(ref)
+		image.PullsPerNode = max(image.PullsPerNode, at.tasks)
 	}
 }
-
-func isRemote(image string) bool { return strings.HasPrefix(image, "docker://") || isDownload(image) }
 
 // apptainerStart counts the image of a container. Apptainer converts an image from a registry to a SIF in its cache.
 func (r *scriptReader) apptainerStart(at place, c cmdline.Command) {
@@ -66,7 +77,7 @@ func (r *scriptReader) apptainerStart(at place, c cmdline.Command) {
 		r.job.note("With --unsquash, each container unpacks its image again; only one read per node is counted.")
 	}
 	if r.isOn(c, "disable-cache") && strings.Contains(arg, "://") {
-		r.job.note("Without Apptainer's cache, each container pulls its image again; only one pull per node is counted.")
+		r.job.note("Without Apptainer's cache, each container pulls its image again; only the pulls of one step are counted.")
 		r.use(at, s)
 		return
 	}

@@ -142,7 +142,7 @@ func (r *scriptReader) command(at place, c command) {
 			outer.flow = at.flow // parallel and xargs repeat the step
 			at = r.step(outer, o)
 			at = r.launch(at, r.withoutImpliedNodes(o))
-			at.severalTasks = r.hasSeveralTasks(at, o)
+			at.tasks = r.tasksPerNode(at, o)
 			isProgram, launched = true, true
 			continue
 		case cmdline.IsProgram(word) && !strings.ContainsAny(word, " ="):

@@ -94,10 +94,10 @@ func (r *scriptReader) fluxJob(at place, verb string, args, inputs []string) boo
 		r.shell.changeDir([]string{"cd", dir})
 	}
 	at = r.launch(fluxPlace(at, verb, f), o)
-	at.severalTasks = o["ntasks"]+o["ntasks-per-node"] != "" && r.hasSeveralTasks(at, o)
+	at.tasks = r.fluxTasksPerNode(at, f)
 	if verb == "batch" || verb == "alloc" {
 		// The new Flux instance does not run in a container itself. Its image option applies only to the jobs that it starts.
-		at.container, at.launched, at.severalTasks = false, false, false
+		at.container, at.launched, at.tasks = false, false, 0
 		r.instances = append(r.instances, o)
 	}
 	switch {
@@ -109,6 +109,17 @@ func (r *scriptReader) fluxJob(at place, verb string, args, inputs []string) boo
 		r.otherScript(words[0])
 	}
 	return true
+}
+
+// fluxTasksPerNode is like tasksPerNode. A Flux job inherits no task count.
+func (r *scriptReader) fluxTasksPerNode(job place, f fluxOptions) int {
+	switch {
+	case f.has("tasks-per-core"):
+		return unknownTasks
+	case f.has("ntasks", "tasks-per-node"):
+		return r.tasksPerNode(job, options{"ntasks": f.named["ntasks"], "ntasks-per-node": cmp.Or(f.named["tasks-per-node"], "1")})
+	}
+	return 1
 }
 
 // fluxExec returns the command of "flux exec", and where it runs.

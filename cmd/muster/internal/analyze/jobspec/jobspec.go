@@ -69,6 +69,8 @@ type Image struct {
 	Route     Route  `json:"route,omitempty"`
 	ReadWhole bool   `json:"read_whole,omitempty"` // Each node copies or unpacks the file, and does not mount it.
 	Repeats   int    `json:"repeats,omitempty"`    // the number of further steps that unpack the image again
+	// PullsPerNode is the number of a node's tasks that each pull the image, if there are several.
+	PullsPerNode int `json:"pulls_per_node,omitempty"`
 
 	routed      bool // A command or directive has set Route.
 	conditional bool // Only commands that may not run use the image.

@@ -22,14 +22,17 @@ var (
 // A place is where and how often a command runs.
 type place struct {
 	flow
-	line         uint
-	nodes        int         // The command's job or step has this many nodes; maxNodes means all nodes.
-	launched     bool        // The command runs on each of these nodes, and not only on the first.
-	severalTasks bool        // Some node may run the command several times at once.
-	assumption   string      // Why the nodes are a guess, as part of a note; empty if they are known.
-	container    bool        // The command runs in a container whose image is already counted.
-	submission   *submission // The background job or step that runs the command, or nil if the script waits for the command.
+	line       uint
+	nodes      int         // The command's job or step has this many nodes; maxNodes means all nodes.
+	launched   bool        // The command runs on each of these nodes, and not only on the first.
+	tasks      int         // A node runs the command so many times at once; 0 means once. See also unknownTasks.
+	assumption string      // Why the nodes are a guess, as part of a note; empty if they are known.
+	container  bool        // The command runs in a container whose image is already counted.
+	submission *submission // The background job or step that runs the command, or nil if the script waits for the command.
 }
+
+// unknownTasks is a number of tasks per node that may be more than one.
+const unknownTasks = -1
 
 // running returns the number of nodes that run the command.
 func (at place) running() int {
@@ -61,7 +64,7 @@ func (r *scriptReader) behind(at place, program string, args []string) place {
 	}
 	switch {
 	case slices.Contains(mpiLaunchers, program):
-		at.launched, at.assumption, at.severalTasks = true, "", r.ranksPerNode(args) != 1
+		at.launched, at.assumption, at.tasks = true, "", cmp.Or(r.ranksPerNode(args), unknownTasks)
 		if strings.Contains(strings.Join(args, " "), " : -") {
 			at.assumption = "each program of " + program + " is assumed to run on all nodes"
 			break
@@ -72,7 +75,12 @@ func (r *scriptReader) behind(at place, program string, args []string) place {
 			break
 		}
 		if ranks, err := strconv.Atoi(args[i+1]); err == nil && ranks > 0 && ranks < maxNodes {
-			at.nodes, at.severalTasks = min(at.nodes, ranks), at.severalTasks && ranks > 1
+			at.nodes, at.tasks = min(at.nodes, ranks), min(at.tasks, ranks)
+			if ranks == 1 {
+				at.tasks = 1
+			} else if at.tasks == 1 { // a round robin may return to a node
+				at.tasks = r.divideAmongNodes(ranks, at.nodes)
+			}
 			if slots := r.ranksPerNode(args); slots > 1 && (ranks-1)/slots+1 < min(at.nodes, r.job.Nodes) {
 				at.nodes, at.assumption = (ranks-1)/slots+1, program+" is assumed to fill one node after another"
 			}
@@ -173,16 +181,25 @@ func (r *scriptReader) step(at place, o options) place {
 	return at
 }
 
-// hasSeveralTasks reports whether a step's options, or else the job's, may put more than one task on a node.
-func (r *scriptReader) hasSeveralTasks(step place, o options) bool {
+// tasksPerNode returns the most tasks that a step's options, or else the job's, put on a node.
+func (r *scriptReader) tasksPerNode(step place, o options) int {
 	if o["ntasks"]+o["ntasks-per-node"] == "" {
-		o = r.components[0]
+		o, step.nodes = r.components[0], maxNodes
 	}
-	if o["ntasks"] == "" {
-		return cmp.Or(o["ntasks-per-node"], "1") != "1"
+	tasks, err := strconv.ParseUint(cmp.Or(o["ntasks"], o["ntasks-per-node"], "1"), 10, 24)
+	switch {
+	case err != nil:
+		return unknownTasks
+	case o["ntasks"] == "":
+		return int(tasks)
 	}
-	tasks, err := strconv.Atoi(o["ntasks"])
-	return err != nil || tasks > min(step.nodes, cmp.Or(r.job.Nodes, r.job.guessedNodes))
+	return r.divideAmongNodes(int(tasks), step.nodes)
+}
+
+// divideAmongNodes returns the share of some tasks that each node of a step runs, rounded up.
+func (r *scriptReader) divideAmongNodes(tasks, nodes int) int {
+	nodes = max(1, min(nodes, cmp.Or(r.job.Nodes, r.job.guessedNodes, nodes)))
+	return (tasks + nodes - 1) / nodes
 }
 
 // withoutImpliedNodes returns a step's options without those from which sbatch would derive a node count. Inside a job, srun takes the

@@ -32,11 +32,19 @@ var routeExamples = []struct{ script, want, note string }{
 	{"for h in $(scontrol show hostnames); do ssh $h \"cd /i; apptainer run a.sif x\" & done", "/i/a.sif 0 file", "ssh is assumed"},
 	{"parallel \"srun -N1 apptainer run a.sif {}\" ::: *", "a.sif 0 file", "all nodes"},
 	{"nohup ssh $h \"apptainer run a.sif x\" &", "a.sif 0 file", "ssh is assumed"},
-	{"#SBATCH --ntasks-per-node=4\nsrun apptainer run docker://a", "a 0", "each of a node's tasks"},
-	{"srun -n16 apptainer pull /tmp/a.sif docker://a\nsrun apptainer run /tmp/a.sif", "a 0", "each of a node's tasks"},
+	{"#SBATCH --ntasks-per-node=4\nsrun apptainer run docker://a", "a 0 ×4", "every node pulls"},
+	{"#SBATCH -n 32\nsrun -N2 apptainer run docker://a", "a 2 ×4", "every node pulls"},
+	{"srun apptainer run docker://a\nsrun -n32 apptainer run docker://a", "a 0", "every node pulls"},
+	{"apptainer run docker://a\nsrun -n32 apptainer run docker://a", "a 0 converted", "on the shared file system"},
+	{"srun -N1 -n4 apptainer run docker://a", "a 1 converted ×4", ""},
+	{"mpirun -np 16 --map-by node apptainer run docker://a", "a 0 ×2", "every node pulls"},
+	{"mpirun -np 16 apptainer run docker://a", "a 0", "each of a node's tasks"},
+	{"flux run -N4 --tasks-per-node=8 apptainer run docker://a", "a 4 ×8", "every node pulls"},
+	{"flux run -N4 --tasks-per-core=1 apptainer run docker://a", "a 4", "each of a node's tasks"},
+	{"srun -n16 apptainer pull /tmp/a.sif docker://a\nsrun apptainer run /tmp/a.sif", "a 0 ×2", ""},
 	{"#SBATCH --ntasks-per-node=4\nsrun -n8 apptainer pull /tmp/a.sif docker://a\nsrun apptainer run /tmp/a.sif", "a 0", ""},
 	{"clush -w n[1-8] \"enroot import -o /raid/a.sqsh docker://a\"\nsrun --container-image=/raid/a.sqsh x", "a 0", "clush is assumed"},
-	{"flux run -N4 -n16 apptainer run docker://a", "a 4", "each of a node's tasks"},
+	{"flux run -N4 -n16 apptainer run docker://a", "a 4 ×4", "every node pulls"},
 	{"muster stage a:1 --hosts n[1-8]\nsrun --image=b x", "b 0", "'muster stage'"},
 	{"export PYXIS_CONTAINER_IMAGE=a\nsrun -N2 x\nsrun -N1 --container-image=b x\nunset PYXIS_CONTAINER_IMAGE\nsrun x", "a 2, b 1", ""},
 	{"PYXIS_CONTAINER_IMAGE=a srun -N2 x\nsrun x", "a 2", ""},
@@ -147,11 +155,23 @@ func TestRoutes(t *testing.T) {
 			if i.Repeats > 0 {
 				text += fmt.Sprint(" +", i.Repeats)
 			}
+			if i.PullsPerNode > 0 {
+				text += fmt.Sprint(" ×", i.PullsPerNode)
+			}
 			images = append(images, text)
 		}
 		got, notes := strings.Join(images, ", "), strings.Join(j.Notes, " ")
 		if got != e.want || !strings.Contains(notes, e.note) || (notes == "") != (e.note == "") {
 			t.Errorf("%s\ngives %q and %q; want %q and %q", e.script, got, notes, e.want, e.note)
+		}
+	}
+}
+
+func TestTasksOfAFluxInstanceWithoutDirectives(t *testing.T) {
+	for tasks, want := range map[string]int{"-n1": 0, "-N4 -n4": 0, "-N4 -n8": 2} {
+		j, err := parse(bash+"flux alloc -N4 flux run "+tasks+" apptainer run docker://a", onlyPWD)
+		if err != nil || j.Images[0].PullsPerNode != want || strings.Contains(fmt.Sprint(j.Notes), "tasks") {
+			t.Errorf("%s: %+v, %v", tasks, j, err)
 		}
 	}
 }
