@@ -2,6 +2,7 @@ package main
 
 import (
 	"encoding/json"
+	"errors"
 	"strings"
 
 	"github.com/spf13/cobra"
@@ -47,10 +48,10 @@ nodes at once through --launch, or without it on this node only.`,
 				return a.result(p, p.Print)
 			}
 			rows, err := s.Run(cmd.Context())
-			if err != nil {
+			if len(rows) == 0 && err != nil {
 				return err
 			}
-			return a.result(rows, s.Print)
+			return errors.Join(err, a.result(rows, s.Print))
 		},
 	}
 	c.Flags().StringVarP(&s.Out, "output", "o", "", "directory for the results")

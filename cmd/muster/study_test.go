@@ -93,6 +93,25 @@ func TestStudyStrategies(t *testing.T) {
 	}
 }
 
+func TestStudyGoesOnAfterAStrategyHasFailed(t *testing.T) {
+	c := newCLI(t, 0, images.RunConfig{})
+	file, out, bin := filepath.Join(c.dir, "study.yaml"), filepath.Join(c.dir, "out"), t.TempDir()
+	if err := os.WriteFile(file, []byte("uri: "+c.registry().Addr+"/study\nsizes: [{total: 300000}]\nlayers: [{exact: 2}]\niterations: 2\n"), 0o644); err != nil {
+		t.Fatal(err)
+	}
+	if err := os.WriteFile(filepath.Join(bin, "podman"), []byte("#!/bin/sh\nseq 1000\necho no subuid range\nexit 125\n"), 0o755); err != nil {
+		t.Fatal(err)
+	}
+	t.Setenv("PATH", bin+":"+os.Getenv("PATH"))
+	table, errs, code := c.run("study", file, "-o", out, "--strategies", "podman,skopeo-umoci", "--json")
+	if code == 0 || strings.Count(errs, "no subuid range") != 1 {
+		t.Errorf("code %d, %s", code, errs)
+	}
+	if rows := decode[[]study.Row](t, table); len(rows) != 1 || rows[0].Pulls != 2 {
+		t.Errorf("%+v", rows)
+	}
+}
+
 // Wrong parameter files and flags are told of in one line.
 func TestStudyErrors(t *testing.T) {
 	dir := t.TempDir()

@@ -50,6 +50,16 @@ func registryRate(pulls []Pull, first time.Time, bytes int64) float64 {
 // pullTimeout bounds one pull.
 const pullTimeout = 6 * time.Hour
 
+// endOf returns the end of a failed program's output, where its error is.
+func endOf(output []byte) string {
+	const most = 500
+	output = bytes.TrimSpace(output)
+	if len(output) <= most {
+		return string(output)
+	}
+	return "…" + strings.ToValidUTF8(string(output[len(output)-most:]), "")
+}
+
 // pull pulls an image on all hosts at once.
 func (s *Study) pull(ctx context.Context, r trial) ([]Pull, error) {
 	ctx, cancel := context.WithTimeout(ctx, pullTimeout)
@@ -80,7 +90,7 @@ func (s *Study) pull(ctx context.Context, r trial) ([]Pull, error) {
 			}
 			pulls[i].Host = h
 			if err != nil {
-				errs[i] = fmt.Errorf("node %s: %w: %.500s", h, err, bytes.TrimSpace(said.Bytes()))
+				errs[i] = fmt.Errorf("node %s: %w: %s", h, err, endOf(said.Bytes()))
 			}
 		})
 	}
@@ -160,7 +170,7 @@ func (s *Study) runHere(ctx context.Context, tool strategy, image string) (p Pul
 			cmd := exec.CommandContext(ctx, args[0], args[1:]...)
 			cmd.Env = jobenv.Original()
 			if out, err := cmd.CombinedOutput(); err != nil {
-				return fmt.Errorf("%s: %w: %.500s", filepath.Base(args[0]), err, bytes.TrimSpace(out))
+				return fmt.Errorf("%s: %w: %s", filepath.Base(args[0]), err, endOf(out))
 			}
 		}
 		return nil
@@ -254,12 +264,12 @@ func startDaemon(ctx context.Context, daemon, ready []string) (stop func(), err 
 		}
 		select {
 		case <-ended:
-			return nil, fmt.Errorf("%s ended at once: %.500s", daemon[0], bytes.TrimSpace(said.Bytes()))
+			return nil, fmt.Errorf("%s ended at once: %s", daemon[0], endOf(said.Bytes()))
 		case <-time.After(100 * time.Millisecond):
 		}
 		if ctx.Err() != nil || time.Since(began) > 2*time.Minute {
 			stop()
-			return nil, fmt.Errorf("%s is not responding: %.500s", daemon[0], bytes.TrimSpace(said.Bytes()))
+			return nil, fmt.Errorf("%s is not responding: %s", daemon[0], endOf(said.Bytes()))
 		}
 	}
 }

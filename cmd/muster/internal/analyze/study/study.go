@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"io"
 	"io/fs"
+	"maps"
 	"os"
 	"path/filepath"
 	"slices"
@@ -39,6 +40,7 @@ type Study struct {
 	pending  []trial
 	finished int
 	events   []costmodel.Event
+	failed   map[string]error // by strategy; its remaining trials are skipped
 }
 
 func (s *Study) eventsFile() string { return filepath.Join(s.Out, "events.csv") }
@@ -125,7 +127,8 @@ func (s *Study) schedule(strategies []string, iterations int) {
 	}
 }
 
-// Run measures what is pending, writes the page and returns a summary of all results.
+// Run measures what is pending, writes the page and returns a summary of all results. If a strategy fails, the others go on, and Run
+// returns their results with the error.
 func (s *Study) Run(ctx context.Context) ([]Row, error) {
 	if err := os.MkdirAll(s.Out, 0o755); err != nil {
 		return nil, input.Errorf("%v", err)
@@ -134,17 +137,35 @@ func (s *Study) Run(ctx context.Context) ([]Row, error) {
 		fmt.Fprintf(s.Progress, "muster: %d pulls are taken from %s; to measure them again, give another --output\n", s.finished, s.Out)
 	}
 	if err := s.measure(ctx, s.pending); err != nil {
-		return nil, err
+		return nil, errors.Join(err, s.failure())
+	}
+	if len(s.events) == 0 {
+		return nil, s.failure()
 	}
 	shared := s.compareImages(ctx)
-	return summarize(s.events), s.WriteFile(s.pageFile(), func(w io.Writer) error { return writePage(w, s.events, shared) })
+	if err := s.WriteFile(s.pageFile(), func(w io.Writer) error { return writePage(w, s.events, shared) }); err != nil {
+		return nil, err
+	}
+	return summarize(s.events), s.failure()
+}
+
+// failure returns the errors of the strategies that have failed, or nil.
+func (s *Study) failure() (err error) {
+	for _, name := range slices.Sorted(maps.Keys(s.failed)) {
+		err = errors.Join(err, s.failed[name])
+	}
+	return err
 }
 
 // measure saves each result at once. An image is generated and pushed when it is first needed.
 func (s *Study) measure(ctx context.Context, runs []trial) error {
 	began, drawn := time.Now(), time.Time{}
 	bar := render.IsTerminal(s.Progress)
+	s.failed = map[string]error{}
 	for i, r := range runs {
+		if s.failed[r.strategy] != nil {
+			continue
+		}
 		text := fmt.Sprintf("%d of %d pulls, %s %s, %.0f s", i, len(runs), r.strategy, r.image.ref, time.Since(began).Seconds())
 		switch {
 		case bar:
@@ -161,14 +182,13 @@ func (s *Study) measure(ctx context.Context, runs []trial) error {
 		if err := s.makeImage(ctx, r.image); err != nil {
 			return fmt.Errorf("image %s: %w", r.image.ref, err)
 		}
-		if r.strategy == lazyStrategy {
-			if err := s.makeIndex(ctx, r.image); err != nil {
-				return fmt.Errorf("index of %s: %w", r.image.ref, err)
-			}
+		pulls, err := s.indexAndPull(ctx, r)
+		if err != nil && ctx.Err() != nil {
+			return err
 		}
-		pulls, err := s.pull(ctx, r)
 		if err != nil {
-			return fmt.Errorf("%s of %s (--strategies can leave it out): %w", r.strategy, r.image.ref, err)
+			s.failed[r.strategy] = fmt.Errorf("%s of %s (--strategies can leave it out): %w", r.strategy, r.image.ref, err)
+			continue
 		}
 		first := slices.MinFunc(pulls, func(a, b Pull) int { return a.Began.Compare(b.Began) }).Began
 		if rate := registryRate(pulls, first, r.image.size); rate > 0 {
@@ -188,6 +208,15 @@ func (s *Study) measure(ctx context.Context, runs []trial) error {
 		fmt.Fprint(s.Log, "\r\x1b[K")
 	}
 	return nil
+}
+
+func (s *Study) indexAndPull(ctx context.Context, r trial) ([]Pull, error) {
+	if r.strategy == lazyStrategy {
+		if err := s.makeIndex(ctx, r.image); err != nil {
+			return nil, fmt.Errorf("its index: %w", err)
+		}
+	}
+	return s.pull(ctx, r)
 }
 
 // save writes all events, in place of those before.
