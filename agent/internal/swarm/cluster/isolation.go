@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"math/rand/v2"
 	"net"
 	"slices"
 	"sync/atomic"
@@ -63,19 +64,19 @@ func (n *Node) NoteDataError(c *Contacts, name string, err error) {
 
 // noteAnswer records the outcome of an RPC. Reaching the controller proves nothing: a firewall between compute nodes may leave it open.
 func (n *Node) noteAnswer(c *Contacts, name string, err error) {
-	isController := n.Scheduler != nil && n.Scheduler(name)
 	// A connection that was open before a firewall can fail in any way, so only these errors count as answers.
 	hasAnswered := err == nil || errors.Is(err, peer.ErrUnknown) || errors.Is(err, peer.ErrDenied) || errors.Is(err, peer.ErrBusy)
 	switch {
 	case n.IsUnreachable(name, err):
 		c.unreachable.Store(&name)
-	case name != n.Name && !isController && hasAnswered:
+	case name != n.Name && !n.isController(name) && hasAnswered:
 		c.reached.Store(true)
 	}
 }
 
 // CheckIsolation decides whether a job that has reached no peer so far is isolated. It pings the nodes of the pulls that the job is going
-// to follow, and the node that it has failed to reach, which may only have been slow.
+// to follow, and the node that it has failed to reach, which may only have been slow. Those may be down without gossip knowing it yet, so
+// it pings some other nodes too.
 func (n *Node) CheckIsolation(ctx context.Context, c *Contacts, earlier []Pull) {
 	if c.reached.Load() {
 		return
@@ -88,6 +89,9 @@ func (n *Node) CheckIsolation(ctx context.Context, c *Contacts, earlier []Pull) 
 		names = append(names, *name)
 	}
 	hosts := slices.DeleteFunc(n.Others(n.Members()), func(h peer.Host) bool { return !slices.Contains(names, h.Name) })
+	if len(hosts) > 0 {
+		hosts = append(hosts, n.witnesses(names)...)
+	}
 	answers := FanOut(hosts, 16, func(h peer.Host) bool { return n.Responds(ctx, h, n.Timeouts().Pulls()) })
 	switch {
 	case slices.Contains(answers, true):
@@ -96,3 +100,13 @@ func (n *Node) CheckIsolation(ctx context.Context, c *Contacts, earlier []Pull) 
 		c.unreachable.Store(&hosts[0].Name)
 	}
 }
+
+// witnesses returns a few random compute nodes other than the named ones.
+func (n *Node) witnesses(except []string) []peer.Host {
+	const count = 4
+	hosts := slices.DeleteFunc(n.Others(n.Members()), func(h peer.Host) bool { return slices.Contains(except, h.Name) || n.isController(h.Name) })
+	rand.Shuffle(len(hosts), func(i, j int) { hosts[i], hosts[j] = hosts[j], hosts[i] })
+	return hosts[:min(len(hosts), count)]
+}
+
+func (n *Node) isController(name string) bool { return n.Scheduler != nil && n.Scheduler(name) }
