@@ -227,6 +227,13 @@ func (e explainer) causeOf(phase string, seconds float64) Delay {
 	if needsData && retried.phases[phaseRetry]-e.longest.phases[phaseRetry] >= enough*seconds {
 		e.longest, phase = retried, phaseRetry
 	}
+	// Likewise while the request of a peer, which is to fetch a share, has not reached its agent.
+	stuck := slices.MaxFunc(e.run, func(a, b *visit) int { return cmp.Compare(a.phases[phaseRequest], b.phases[phaseRequest]) })
+	if needsData && phase != phaseRetry && stuck.phases[phaseRequest]-e.longest.phases[phaseRequest] >= enough*seconds {
+		if _, isMeasured := e.bottleneck(seconds); !isMeasured {
+			e.longest, phase = stuck, phaseRequest
+		}
+	}
 	needsCredentials := phase == phaseRequest || phase == phaseResolve
 	if needsCredentials && e.most(func(v *visit) float64 { return measured(v.Record).CredentialHelper.Seconds() }) >= enough*seconds {
 		return slowHelper("")
@@ -242,7 +249,7 @@ func (e explainer) causeOf(phase string, seconds float64) Delay {
 	case control.PartRendezvous:
 		return e.rendezvous(seconds)
 	case control.PartOtherTask:
-		return Delay{Kind: causePull, Cause: "another task was still downloading or converting the image", Remedy: e.pullFirst()}
+		return e.otherTask(seconds)
 	case control.PartCopy:
 		return Delay{Kind: causePull, Cause: "the job's pull copied the image from Apptainer's cache", Remedy: e.pullFirst()}
 	case control.PartPull:
@@ -348,6 +355,14 @@ func (e explainer) resolving(seconds float64) Delay {
 
 func (e explainer) pullFirst() string {
 	return fmt.Sprintf("run 'muster pull %s' before you submit the job, and let the job start that file", shellWord(e.r.Image))
+}
+
+func (e explainer) otherTask(seconds float64) Delay {
+	d := Delay{Kind: causePull, Cause: "another task was still downloading or converting the image", Remedy: e.pullFirst()}
+	if limit, found := e.bottleneck(seconds); found {
+		d.Cause += ", and " + limit.Cause
+	}
+	return d
 }
 
 func (e explainer) pulling(seconds float64) Delay {

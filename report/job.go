@@ -134,7 +134,7 @@ func newReport(stage control.Record, run []*visit, earlier map[string]*Earlier) 
 	// A lease that was renewed after an agent's restart has only reads.
 	hasReads := slices.ContainsFunc(run, func(v *visit) bool { return v.reads() > 0 })
 	if !first.asked && !hasReads && first.Job != prestageJob {
-		r.Notes = append(r.Notes, "no wait for this image is recorded, as when it is fetched for a queued job, in the background, or outside any job")
+		r.Notes = append(r.Notes, "no wait for this image is recorded, as when it is cached, or is fetched for a queued job, in the background or outside any job")
 	}
 	seeds := seedBytes{}
 	for _, v := range run {

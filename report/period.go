@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/muster-hpc/muster/agent/control"
+	"github.com/muster-hpc/muster/internal/interval"
 )
 
 // A Period sums up the stages of a cluster over some time.
@@ -110,6 +111,27 @@ func (v *visit) isCold() bool {
 	return v.State.Bytes.Store+measured(v.Record).Prefetched < v.State.Total
 }
 
+// markCold marks the visits that lacked part of their image, or waited for it together with such a visit on their node. These find in the
+// cache what the other has fetched.
+func markCold(visits []*visit) {
+	type place struct{ node, image string }
+	downloads := map[place][]span{}
+	for _, v := range visits {
+		v.wasCold = v.isCold()
+		if v.wasCold {
+			at := place{v.State.Host, v.Image}
+			downloads[at] = append(append(downloads[at], v.own...), v.readSpans()...)
+		}
+	}
+	for at, spans := range downloads {
+		downloads[at] = interval.Union(spans)
+	}
+	for _, v := range visits {
+		together, _ := interval.Split(v.own, downloads[place{v.State.Host, v.Image}])
+		v.wasCold = v.wasCold || length(together) >= max(slowLeast, enough*length(v.own))
+	}
+}
+
 // countNeeded sets the bytes that each visit would have fetched without peers. Visits that use an image on a node at about the same time
 // need only one copy together.
 func countNeeded(visits []*visit) {
@@ -168,7 +190,7 @@ func (t *Totals) add(run []*visit, price float64) {
 	for _, v := range run {
 		hours += v.waiting() / 3600
 		if v.asked {
-			asked, cold, failed = true, cold || v.isCold(), failed || v.State.Phase == control.PhaseFailed
+			asked, cold, failed = true, cold || v.wasCold, failed || v.State.Phase == control.PhaseFailed
 		}
 	}
 	t.NodeHours += hours
@@ -216,6 +238,7 @@ func (c *Collector) Period(price float64) *Period {
 	}
 	charge(runs)
 	countNeeded(slices.Concat(runs...))
+	markCold(slices.Concat(runs...))
 	for _, run := range runs {
 		image := images[run[0].Image]
 		image.Image, image.Size = run[0].Image, max(image.Size, run[0].State.Total)

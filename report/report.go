@@ -140,6 +140,7 @@ type Host struct {
 	Prefetched int64 `json:"prefetched,omitempty"`
 
 	rendezvous float64 // the part of Took in which the host waited for the others to ask for the image
+	request    float64 // the part of StartWait before the request reached the agent
 	laterSteps float64 // the part of StartWait after the image was ready
 }
 
@@ -203,7 +204,7 @@ func (r *Report) add(v *visit, e *Earlier) {
 		Ready: c.State.Ready, Mount: c.State.Mount,
 		Phases: map[string]float64{}, Bytes: Sources{c.State.Bytes, c.State.Sent}, Late: c.State.Late, Work: c.Work, Bound: c.Bound.Seconds(), Earlier: e,
 		ReadWait: v.reads(), StartWait: length(v.own), Idle: v.cost.forPeer, Overlap: v.overlap(), Prefetched: measured(c).Prefetched,
-		rendezvous: v.phases[control.PartRendezvous], laterSteps: v.laterSteps(),
+		rendezvous: v.phases[control.PartRendezvous], laterSteps: v.laterSteps(), request: v.phases[phaseRequest],
 	}
 	for _, name := range Phases {
 		if t, ok := c.State.At(points[name]); ok {
@@ -237,6 +238,9 @@ func (r *Report) add(v *visit, e *Earlier) {
 		r.Failed++
 		h.Error = cmp.Or(h.Error, "it failed")
 	default:
+		if measured(c).Released > 0 {
+			h.Error = cmp.Or(h.Error, "the job ended before the image was ready")
+		}
 		h.Error = cmp.Or(h.Error, "not ready yet: "+c.State.Phase)
 	}
 	r.Hosts = append(r.Hosts, h)

@@ -108,6 +108,11 @@ func TestCauses(t *testing.T) {
 		{report.CauseOrigin, func(r *control.Record) { r.Work.Origin = 9 * second }},
 		{report.CauseLink, func(r *control.Record) { r.Work.Peer = 30 * second }},
 		{report.CauseCPU, func(r *control.Record) { r.Work.Peer, r.Work.Busy = 30*second, 0.99 }},
+		// The CPUs were measured only in the last second.
+		{report.CauseUnknown, func(r *control.Record) {
+			r.StartWait = &control.StartWait{Spans: []control.Phase{{Start: second - r.State.Took, End: second}}}
+			r.Began, r.State.Took, r.Work.Busy = r.Began.Add(r.State.Took-second), second, 0.99
+		}},
 		// What explains little is no reason.
 		{report.CauseUnknown, func(r *control.Record) { r.Work.Write = 3 * second }},
 	} {

@@ -99,14 +99,14 @@ func slowHosts(r *Report, by route) []Slow {
 // A worked is what of a host's time can be told apart: seconds, and bytes per second.
 type worked struct {
 	late, write, origin   float64
-	paused                float64
+	paused, request       float64
 	writes, origins, pace float64
 	busy                  float64
 }
 
 func workOf(h Host) worked {
 	w := worked{
-		write: h.Work.Write.Seconds(), origin: h.Work.Origin.Seconds(), busy: h.Work.Busy, paused: h.Work.Paused.Seconds(),
+		write: h.Work.Write.Seconds(), origin: h.Work.Origin.Seconds(), busy: h.Work.Busy, paused: h.Work.Paused.Seconds(), request: h.request,
 		writes: rate(h.Work.Written, h.Work.Write.Seconds()), origins: rate(h.Bytes.Origin, h.Work.Origin.Seconds()), pace: rate(h.Work.Paced, h.Work.Peer.Seconds()),
 	}
 	for _, l := range h.Late {
@@ -147,7 +147,7 @@ func middle(all []Host) worked {
 	return worked{
 		late: time(func(w worked) float64 { return w.late }), write: time(func(w worked) float64 { return w.write }),
 		origin: time(func(w worked) float64 { return w.origin }), busy: time(func(w worked) float64 { return w.busy }),
-		paused: time(func(w worked) float64 { return w.paused }),
+		paused: time(func(w worked) float64 { return w.paused }), request: time(func(w worked) float64 { return w.request }),
 		writes: of(func(w worked) float64 { return w.writes }), origins: of(func(w worked) float64 { return w.origins }), pace: of(func(w worked) float64 { return w.pace }),
 	}
 }
@@ -191,7 +191,8 @@ func why(h Host, hosts map[string]Host, mid worked, more float64, source string)
 	if s := w.origin - mid.origin; s > 0 && h.Bytes.Origin > 0 && fetchesSlowly && onLink < enough*more { // a slow link slows the origin too
 		list = append(list, found{CauseOrigin, s, fmt.Sprintf("waited %.1f s for %.1f MB from the %s (%s)", w.origin, float64(h.Bytes.Origin)/1e6, source, mbs(w.origins))})
 	}
-	cpu := w.busy >= busyHost && w.busy >= busyMore*mid.busy
+	wasMeasured := w.request-mid.request < enough*more // an agent measures from the request's arrival
+	cpu := wasMeasured && w.busy >= busyHost && w.busy >= busyMore*mid.busy
 	if onLink > 0 && !cpu { // it comes first, because all parents look late over a slow link
 		list = slices.Insert(list, 0, found{CauseLink, onLink, fmt.Sprintf("pieces came at %s from all parents, at the median node at %s", mbs(w.pace), mbs(mid.pace))})
 	}

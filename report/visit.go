@@ -54,8 +54,9 @@ type visit struct {
 	divided []span            // the part of own that share covers
 	reading []span            // the reads that share does not cover
 
-	cost   struct{ start, forPeer, reads, forPeersReads float64 } // seconds, set by charge
-	needed int64                                                  // bytes, set by countNeeded
+	cost    struct{ start, forPeer, reads, forPeersReads float64 } // seconds, set by charge
+	needed  int64                                                  // bytes, set by countNeeded
+	wasCold bool                                                   // set by markCold
 }
 
 func newVisit(c control.Record) *visit {

@@ -23,7 +23,7 @@ var pageFuncs = template.FuncMap{
 	"when": func(t time.Time) string { return t.Format(time.DateTime) }, "two": func(v float64) string { return fmt.Sprintf("%.2f", v) },
 	"one":         func(v float64) string { return fmt.Sprintf("%.1f", v) },
 	"waitingCost": waitingCost, "originOf": render.OriginOf, "count": units.Count, "before": before, "phases": phases, "reuseNote": reuseNote,
-	"readCost": readCost, "totalCost": totalCost, "delay": delay, "nameOf": nameOf, "elapsed": elapsed, "outcome": outcome, "overlap": overlap,
+	"readCost": readCost, "totalCost": totalCost, "subject": summary.subject, "delay": delay, "nameOf": nameOf, "elapsed": elapsed, "outcome": outcome, "overlap": overlap,
 	"waiting": func(r *report.Report) string { return group{r}.waiting() },
 	"at": func(h report.Host, p string) string {
 		if t, ok := reached(h, p); ok {
@@ -38,14 +38,14 @@ var pageFuncs = template.FuncMap{
 	},
 }
 
-const pageBody = `{{range .}}{{with .Total}}<h1>{{.}}</h1>
+const pageBody = `{{range .}}{{$isPart := .Total}}{{$subject := subject .}}{{with .Total}}<h1>{{.}}</h1>
 {{end}}{{with .Slowest}}<h2>Slowest members</h2><ul>{{range .}}<li>{{.}}</li>{{end}}</ul>
-{{end}}{{with .Notes}}<h2>Notes on other members</h2><ul>{{range .}}<li>{{.}}</li>{{end}}</ul>
-{{end}}{{range .Reports}}{{$r := .}}<h1>Job {{nameOf .}} waited {{waiting .}} for its image</h1>
+{{end}}{{with .Notes}}<h2>Further notes</h2><ul>{{range .}}<li>{{.}}</li>{{end}}</ul>
+{{end}}{{range .Reports}}{{$r := .}}<h1>{{if $isPart}}A stage of job{{else}}Job{{end}} {{nameOf .}} waited {{waiting .}} for its image</h1>
 <p>{{.Image}} {{outcome .}}, {{when .Began}}.</p>
 {{with readCost .}}<p>{{.}}</p>
 {{end}}<p class="note">The last node began {{seconds .StartSkew}} after the first; the median node took {{seconds .Median}}, slowest ÷ median {{two .Ratio}}; {{clocks .}}.
-{{waitingCost .}} {{totalCost .}}{{with overlap .}} {{.}}{{end}}{{if .Prologs}} The job's prologs took {{one .Prologs}} node-seconds.{{end}}
+{{waitingCost .}} {{totalCost . $subject}}{{with overlap .}} {{.}}{{end}}{{if .Prologs}} The job's prologs took {{one .Prologs}} node-seconds.{{end}}
 {{if hasBytes .}}The image has {{bytes .Size}} in {{count .Layers "layer"}}. Of all nodes' copies, {{bytes .Bytes.Origin}} came from the {{originOf .Image}} in {{.Bytes.OriginRequests}} requests, {{bytes .Bytes.Peer}} from other nodes, and {{bytes .Bytes.Store}} was cached.{{end}}</p>
 {{if .Reuse}}<p class="note">{{reuseNote .}}.</p>
 {{end}}{{range .Notes}}<p class="note">{{.}}</p>

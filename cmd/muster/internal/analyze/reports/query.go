@@ -177,7 +177,7 @@ func (q Query) askController(ctx context.Context, meanings [][]stagedJob, local 
 		defer cancel()
 	}
 	remote, err := q.findAt(ctx, q.controller(), meanings)
-	shouldHaveAnswered := q.HasIssuer || errors.Is(err, context.DeadlineExceeded)
+	shouldHaveAnswered := q.HasIssuer || ctx.Err() != nil
 	if hasAllJobs && shouldHaveAnswered && err != nil && !isNotFound(err) {
 		q.note("steps that ran without this node may be missing, because the controller did not answer: %v", err)
 	}

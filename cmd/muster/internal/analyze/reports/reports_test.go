@@ -83,7 +83,7 @@ func TestReportPage(t *testing.T) {
 func TestReportText(t *testing.T) {
 	for _, n := range []int{1, 4, 4000} {
 		var b bytes.Buffer
-		printRecords(&b, madeReport(t, n), Detail)
+		printRecords(&b, madeReport(t, n), "the job", Detail)
 		lines := strings.Count(b.String(), "\n")
 		if n == 4000 && (lines > 120 || !strings.Contains(b.String(), "The 24 nodes that took longest, of 4000")) || !strings.Contains(b.String(), "node-seconds") {
 			t.Errorf("%d hosts: %d lines\n%s", n, lines, b.String())
@@ -126,8 +126,8 @@ func TestAnswerLeavesOutTheNodes(t *testing.T) {
 	r := madeReport(t, 4)
 	r.Image, r.Layers, r.Money = "/shared/model", 1, &report.Money{PerHour: 3, Total: 2, Idle: 1}
 	var answer, detail strings.Builder
-	printRecords(&answer, r, Answer)
-	printRecords(&detail, r, Detail)
+	printRecords(&answer, r, "the job", Answer)
+	printRecords(&detail, r, "the job", Detail)
 	more, ok := strings.CutPrefix(detail.String(), answer.String())
 	if !ok || !strings.Contains(answer.String(), "$2.00 at $3") || !strings.Contains(more, "FIRST BYTE") {
 		t.Errorf("the answer:\n%s\nthe detail:\n%s", &answer, &detail)

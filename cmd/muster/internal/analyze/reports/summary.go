@@ -14,6 +14,9 @@ import (
 // shownMembers is how many members of an array or a batch are listed.
 const shownMembers = 5
 
+// shownStages is how many stages of a job or a member are shown, such as the commands of a loop.
+const shownStages = 5
+
 // labelMembers marks the reports of a Flux batch, or those of a Slurm array's task or a heterogeneous job's component, given as in
 // 4711_2 or 4711+1. Components are no members, because each is shown in full.
 func labelMembers(all []*report.Report, task string) {
@@ -54,6 +57,16 @@ func (g group) members() []group {
 	members := groupBy(g, func(r *report.Report) string { return r.Member })
 	slices.SortStableFunc(members, func(a, b group) int { return cmp.Compare(b.longestWait(), a.longestWait()) })
 	return members
+}
+
+// mostNotable returns so many reports in their order: those that have failed, and then those that waited longest.
+func (g group) mostNotable(count int) group {
+	ranked := slices.Clone(g)
+	slices.SortStableFunc(ranked, func(a, b *report.Report) int {
+		return cmp.Or(cmp.Compare(min(b.Failed, 1), min(a.Failed, 1)), cmp.Compare(b.Waiting, a.Waiting))
+	})
+	ranked = ranked[:min(count, len(ranked))]
+	return slices.DeleteFunc(slices.Clone(g), func(r *report.Report) bool { return !slices.Contains(ranked, r) })
 }
 
 // longestWait adds up, for each stage, the seconds of the node that waited longest.
@@ -123,6 +136,14 @@ type summary struct {
 	Reports group    // those that are shown in full
 }
 
+// subject says what one of the reports covers.
+func (s summary) subject() string {
+	if s.Total == "" {
+		return "the job"
+	}
+	return "this stage"
+}
+
 // summarize returns a summary for each job. Unless every report is wanted, an array or a batch keeps only its slowest member's.
 func summarize(all []*report.Report, everyReport bool) (summaries []summary) {
 	for _, g := range groupBy(all, jobOf) {
@@ -152,7 +173,10 @@ func summarize(all []*report.Report, everyReport bool) (summaries []summary) {
 			s.Total += g.repeatedDownloads()
 		}
 		if !everyReport {
-			s.Reports = members[0]
+			s.Reports = members[0].mostNotable(shownStages)
+		}
+		if omitted := len(members[0]) - len(s.Reports); omitted > 0 {
+			s.Total += fmt.Sprintf(" Only --detail shows %s.", units.Count(omitted, "further stage"))
 		}
 		s.takeNotes(g)
 		summaries = append(summaries, s)
@@ -199,7 +223,7 @@ func (s summary) print(w io.Writer) {
 		fmt.Fprintf(w, "Slowest members:\n  %s\n", strings.Join(s.Slowest, "\n  "))
 	}
 	if len(s.Notes) > 0 {
-		fmt.Fprintln(w, "Notes on other members:")
+		fmt.Fprintln(w, "Further notes:")
 		printSome(w, s.Notes)
 	}
 	fmt.Fprintln(w)

@@ -122,3 +122,18 @@ func TestSummaryCountsTheCopiesOfAllMembers(t *testing.T) {
 		}
 	}
 }
+
+func TestLoopShowsItsSlowestStages(t *testing.T) {
+	var all []*report.Report
+	for i := range 40 {
+		all = append(all, &report.Report{Job: "slurm-1", Image: fmt.Sprint("app:", i), Waiting: float64(i)})
+	}
+	all[3].Failed = 1
+	var text strings.Builder
+	Print(&text, all, Answer)
+	for _, want := range []string{"780.0 node-seconds in 40 stages", "35 further stages", "app:3 ", "app:36 ", "app:39 "} {
+		if !strings.Contains(text.String(), want) || strings.Contains(text.String(), "app:35 ") {
+			t.Fatalf("no %q in %s", want, &text)
+		}
+	}
+}

@@ -68,7 +68,7 @@ func Print(w io.Writer, all []*report.Report, v Verbosity) {
 			if k > 0 {
 				fmt.Fprintln(w)
 			}
-			printRecords(w, r, v)
+			printRecords(w, r, s.subject(), v)
 		}
 	}
 	if v == Answer {
@@ -95,12 +95,12 @@ func outcome(r *report.Report) string {
 	return fmt.Sprintf("was %s on %d of %d nodes %s after the first began", state, r.Ready, r.Nodes, units.ExactSeconds(elapsed(r)))
 }
 
-func printRecords(w io.Writer, r *report.Report, v Verbosity) {
+func printRecords(w io.Writer, r *report.Report, subject string, v Verbosity) {
 	fmt.Fprintf(w, "job %s: %s %s, %s\n", nameOf(r), r.Image, outcome(r), r.Began.Format(time.DateTime))
 	if v == Headline {
 		return
 	}
-	for _, text := range []string{waitingCost(r), readCost(r), totalCost(r), overlap(r)} {
+	for _, text := range []string{waitingCost(r), readCost(r), totalCost(r, subject), overlap(r)} {
 		if text != "" {
 			fmt.Fprintf(w, "  %s\n", text)
 		}
@@ -134,7 +134,7 @@ func overlap(r *report.Report) string {
 	if r.Overlap < 0.5 {
 		return ""
 	}
-	return fmt.Sprintf("Another %.1f node-seconds count for other images or jobs that waited on the same nodes at the same time.", r.Overlap)
+	return fmt.Sprintf("Another %.1f node-seconds count for other stages or jobs that waited on the same nodes at the same time.", r.Overlap)
 }
 
 // nameOf adds the ID by which users know a member of an array or a batch.
@@ -153,12 +153,14 @@ func delay(d report.Delay) string {
 }
 
 // totalCost gives all of a stage's waiting, or "" if that is hardly more than its start.
-func totalCost(r *report.Report) string {
+func totalCost(r *report.Report, subject string) string {
 	switch {
 	case r.EarlierRuns >= 0.05:
-		return fmt.Sprintf("In all, the job waited %s, %.1f of them in earlier runs or in steps on other nodes.", group{r}.waiting(), r.EarlierRuns)
+		return fmt.Sprintf("In all, %s waited %s, %.1f of them in earlier runs or in steps on other nodes.", subject, group{r}.waiting(), r.EarlierRuns)
+	case r.Waiting-r.NodeSeconds >= 0.05 && readCost(r) == "":
+		return fmt.Sprintf("In all, %s waited %s, including short waits in reads.", subject, group{r}.waiting())
 	case r.Waiting-r.NodeSeconds >= 0.05:
-		return fmt.Sprintf("In all, the job waited %s.", group{r}.waiting())
+		return fmt.Sprintf("In all, %s waited %s.", subject, group{r}.waiting())
 	}
 	return ""
 }
@@ -262,8 +264,12 @@ func printProblems(w io.Writer, r *report.Report) {
 	printSome(w, lines)
 	lines = nil
 	for _, s := range r.Slow {
-		lines = append(lines, fmt.Sprintf("slow: %s, %.2f times the median, %s more: %s: %s%s\n    remedy: %s",
-			s.Host, s.Factor, units.ExactSeconds(s.More), s.Cause, s.Why, before(r, s), s.Remedy))
+		why := s.Why
+		if s.Cause != report.CauseUnknown {
+			why = fmt.Sprintf("%s: %s", s.Cause, why)
+		}
+		lines = append(lines, fmt.Sprintf("slow: %s, %.2f times the median, %s more: %s%s\n    remedy: %s",
+			s.Host, s.Factor, units.ExactSeconds(s.More), why, before(r, s), s.Remedy))
 	}
 	printSome(w, lines)
 	printSome(w, r.Notes)
@@ -300,7 +306,7 @@ func clocks(r *report.Report) string {
 	}
 	s := fmt.Sprintf("clocks aligned within %.1f ms", 1000*r.ClockBound)
 	if r.ClockUnknown > 0 {
-		s += fmt.Sprintf(" (%d nodes have rebooted or gone down since, so their clocks are not aligned)", r.ClockUnknown)
+		s += fmt.Sprintf(" (not aligned on %s that rebooted or went down)", units.Count(r.ClockUnknown, "node"))
 	}
 	return s
 }
