@@ -29,6 +29,7 @@ func (a *Agent) newMonitor() *monitor.Monitor {
 		}
 		return monitor.Load{
 			Jobs: len(jobs), Failed: len(failed), Draining: a.swarm.Draining(), Shortage: a.swarm.Shortage(), PolicyFailed: a.swarm.PolicyFailed(),
+			HasPolicy: a.o.PolicyName != nil && a.o.PolicyName() != "",
 		}
 	}}
 	cfg.LastSeen = a.swarm.History.LastSeen

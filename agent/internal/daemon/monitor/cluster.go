@@ -103,7 +103,20 @@ func (m *Monitor) Hosts(names, expected []string) (hosts []peer.Host) {
 // Cluster returns the status of the nodes that Hosts returns.
 func (m *Monitor) Cluster(ctx context.Context, names []string, expected ...string) []control.NodeStatus {
 	known := m.known(expected)
-	return cluster.FanOut(m.Hosts(names, expected), parallel, func(h peer.Host) control.NodeStatus { return m.status(ctx, h, known[h.Name]) })
+	nodes := cluster.FanOut(m.Hosts(names, expected), parallel, func(h peer.Host) control.NodeStatus { return m.status(ctx, h, known[h.Name]) })
+	m.noteMissingPolicies(nodes)
+	return nodes
+}
+
+// noteMissingPolicies adds a problem to the agents without a policy if another has one, because any node may decide for a job.
+func (m *Monitor) noteMissingPolicies(nodes []control.NodeStatus) {
+	all := append([]control.NodeStatus{{Host: m.cfg.Node.Name, HasPolicy: m.cfg.Load().HasPolicy}}, nodes...)
+	model := slices.IndexFunc(all, func(s control.NodeStatus) bool { return s.HasPolicy })
+	for i, s := range nodes {
+		if model >= 0 && !s.HasPolicy && s.State != control.NodeUnreachable {
+			nodes[i].Problems = append(s.Problems, "no policy.command, unlike "+all[model].Host)
+		}
+	}
 }
 
 func (m *Monitor) status(ctx context.Context, h peer.Host, known node) control.NodeStatus {

@@ -32,6 +32,7 @@ type Load struct {
 	Jobs, Failed int
 	Draining     bool
 	Shortage     string // who has the space that a job was refused; may be empty
+	HasPolicy    bool
 	PolicyFailed time.Time
 }
 
@@ -161,7 +162,7 @@ func (m *Monitor) Local() control.NodeStatus {
 	s := control.NodeStatus{
 		Host: m.cfg.Node.Name, State: control.NodeUp, Version: m.cfg.Version, Up: time.Since(m.began), Time: time.Now(),
 		Store: control.StoreStatus{Dir: m.cfg.Store.Dir(), Used: m.cfg.Store.Used(), Quota: m.cfg.Store.Quota()},
-		Jobs:  load.Jobs, Failed: load.Failed,
+		Jobs:  load.Jobs, Failed: load.Failed, HasPolicy: load.HasPolicy,
 	}
 	s.FromRegistries, s.FromPeers, s.Sent = m.cfg.Node.Log.Traffic()
 	if load.Draining {

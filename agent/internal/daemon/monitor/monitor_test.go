@@ -6,6 +6,7 @@ import (
 	"net/netip"
 	"slices"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -30,6 +31,7 @@ func TestCluster(t *testing.T) {
 	defer st.Close()
 	network, roster := peer.NewMemory(), new(peer.Roster)
 	var self *Monitor
+	var withPolicy atomic.Value // a node's name
 	for i, name := range []string{"a", "down", "draining", "old", "skewed"} {
 		server := peer.NewServer(network.Host(name), nil, peer.ServerOptions{})
 		defer server.Close()
@@ -38,7 +40,7 @@ func TestCluster(t *testing.T) {
 		cfg := Config{
 			Node:    cluster.New(cluster.Options{Name: name, Client: client, Server: server, Log: telemetry.New(name, nil, nil)}),
 			Version: "new", Store: st,
-			Load: func() Load { return Load{Jobs: i, Draining: name == "draining"} },
+			Load: func() Load { return Load{Jobs: i, Draining: name == "draining", HasPolicy: withPolicy.Load() == name} },
 		}
 		switch name {
 		case "a":
@@ -74,6 +76,14 @@ func TestCluster(t *testing.T) {
 	}
 	if !slices.Equal(got, want) {
 		t.Errorf("got %q\nwant %q", got, want)
+	}
+
+	withPolicy.Store("draining")
+	for _, n := range self.Cluster(t.Context(), nil) {
+		lacksPolicy := n.Host != "draining" && n.Host != "down"
+		if slices.Contains(n.Problems, "no policy.command, unlike draining") != lacksPolicy {
+			t.Errorf("%s: %q", n.Host, n.Problems)
+		}
 	}
 }
 
