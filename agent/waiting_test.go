@@ -151,6 +151,11 @@ func (j *timedJob) prefetch(lead time.Duration) {
 	time.Sleep(lead)
 }
 
+// usersStage is the request of 'muster stage --ready complete --no-mount'.
+func (j *timedJob) usersStage() control.StageRequest {
+	return control.StageRequest{Image: j.image, Hosts: j.request.Hosts, Ready: control.Complete, UID: -1, NoMount: true}
+}
+
 func (j *timedJob) records(q control.RecordsRequest) (stages []control.Record, hosts []control.HostRecords) {
 	j.must(j.controller.client.Records(j.t.Context(), q, func(e control.RecordsEvent) {
 		stages, hosts = append(stages, e.Stages...), append(hosts, e.Hosts...)
@@ -349,6 +354,22 @@ var injectedDelays = []struct {
 	{"prefetch", "", func(j *timedJob) {
 		j.slowRegistry()
 		j.prefetch(150 * time.Second)
+		j.startWhenComplete()
+	}},
+	{"staged beforehand", "", func(j *timedJob) {
+		j.slowRegistry()
+		_, err := j.nodes[0].client.Stage(j.t.Context(), j.usersStage(), nil)
+		j.must(err)
+		j.startWhenComplete()
+	}},
+	{"staged by the script", report.CauseOrigin, func(j *timedJob) {
+		j.slowRegistry()
+		q, began := j.usersStage(), time.Now()
+		q.Within = timedJobName
+		_, err := j.nodes[0].client.Stage(j.t.Context(), q, nil)
+		j.must(err)
+		j.observe(&j.lost, 4*time.Since(began))
+		j.observe(&j.blocked, 4*time.Since(began))
 		j.startWhenComplete()
 	}},
 	{"unfinished prefetch", report.CauseOrigin, func(j *timedJob) {

@@ -102,6 +102,9 @@ func (c *Collector) Add(h control.HostRecords) {
 		if r.StartWait != nil && !r.Agentless { // agents have many records, whose phases a period does not need
 			r.State.Phases = nil
 		}
+		if measured(r).Beforehand {
+			r.StartWait, r.Share = new(control.StartWait), nil
+		}
 		c.stages[r.ID] = append(c.stages[r.ID], r)
 	}
 }

@@ -16,8 +16,11 @@ type allocation struct {
 	uid       int64
 }
 
+// payer returns the job whose nodes waited.
+func (v *visit) payer() string { return cmp.Or(v.Within, v.Job) }
+
 func (v *visit) allocation() allocation {
-	job := v.Job
+	job := v.payer()
 	if strings.HasPrefix(job, "flux-") { // the jobs inside a batch share its nodes
 		job, _, _ = strings.Cut(job, ".")
 	}
@@ -110,7 +113,7 @@ func chargeWaitsForPeers(runs [][]*visit) {
 // chargeIdleNodes adds the time in which a job's other nodes waited for its batch script, and not for a start or reads of their own.
 func chargeIdleNodes(runs [][]*visit) {
 	occupied := map[allocation]map[string][]span{} // by job, without a node, and then by node
-	jobOf := func(v *visit) allocation { return allocation{job: v.Job, uid: v.UID} }
+	jobOf := func(v *visit) allocation { return allocation{job: v.payer(), uid: v.UID} }
 	for _, run := range runs {
 		allReady := slices.MaxFunc(run, func(a, b *visit) int { return cmp.Compare(a.readyAt, b.readyAt) }).readyAt
 		for _, v := range run {

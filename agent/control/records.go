@@ -40,6 +40,8 @@ type Record struct {
 	Share *WaitShare `json:"share,omitempty"`
 	// Step is the first of the job's steps that waited for the image, if known.
 	Step string `json:"step,omitempty"`
+	// Within is the scheduler's job that began the stage with 'muster stage'. Its report includes the stage.
+	Within string `json:"within,omitempty"`
 	// Agentless says that the job's own processes fetched the image.
 	Agentless bool `json:"agentless,omitempty"`
 	// WaitOnly says that the nodes did not stage the image together. Those of the stage's nodes that did not wait have no record.

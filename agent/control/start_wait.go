@@ -8,6 +8,8 @@ type StartWait struct {
 	// Spans are the periods in which a prolog, a step or a command was blocked. There are none if only the scheduler or a peer has
 	// requested the image. A span starts before zero if its caller had already been waiting; see StageRequest.Waited.
 	Spans []Phase `json:"spans,omitempty"`
+	// Beforehand says that only 'muster stage --no-mount' has waited, outside any job.
+	Beforehand bool `json:"beforehand,omitempty"`
 	// IdleNodes is as in StageRequest.
 	IdleNodes int `json:"idleNodes,omitempty"`
 	// Released is when the job ended on the node, or 0.

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"io"
 	"log/slog"
+	"os"
 	"maps"
 	"slices"
 	"strings"
@@ -52,6 +53,7 @@ LIST is a host list such as node[01-16],login1. If names do not resolve, add add
 				return usage(err)
 			}
 			q.Image, q.Within = args[0], launch.Current().Job
+			q.IdleNodes = launch.Environment(os.Environ()).IdleNodes()
 			return a.stage(cmd.Context(), q)
 		},
 	}

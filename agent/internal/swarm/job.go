@@ -9,6 +9,7 @@ import (
 	"github.com/muster-hpc/muster/agent/internal/swarm/indexer"
 	"github.com/muster-hpc/muster/agent/internal/swarm/progress"
 	"github.com/muster-hpc/muster/agent/internal/swarm/resolve"
+	"github.com/muster-hpc/muster/agent/internal/swarm/telemetry"
 	"github.com/muster-hpc/muster/agent/internal/swarm/transfer"
 	"github.com/muster-hpc/muster/internal/await"
 	"github.com/muster-hpc/muster/internal/startup"
@@ -53,13 +54,14 @@ type Job struct {
 	donors     *donors
 	seeds      *outsideSeeds
 	metadata   savedMetadata
+	waiting    *telemetry.Waiting
 	seedLeases *seedLeases // nil unless this node is a seed outside the job
 }
 
 func (sw *Swarm) newJob(id string, q resolve.Request) *Job {
 	j := &Job{
 		ID: id, Progress: progress.New(sw.o.Name, sw.Cache.Written, sw.Node.Measured.Paused), swarm: sw, clock: history.Now(),
-		finished: make(chan struct{}), request: newRequest(q), resolution: sw.Resolver.Begin(id),
+		finished: make(chan struct{}), request: newRequest(q), resolution: sw.Resolver.Begin(id), waiting: sw.waitingOf(q),
 	}
 	j.image = &resolvedImage{job: j, loaded: make(chan struct{})}
 	j.space, j.pacer, j.donors, j.seeds = &space{job: j}, &pacer{job: j, grace: startup.NewGrace()}, &donors{job: j}, &outsideSeeds{job: j}

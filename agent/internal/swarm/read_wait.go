@@ -44,6 +44,6 @@ func (sw *Swarm) ReadWait(c control.Caller, q control.ReadWaitRequest) error {
 // ReadWait adds to the time that the job's reads have waited for data, for a mount that this process serves.
 func (b Blobs) ReadWait(added time.Duration) {
 	if delaysAJob(b.Job.Request()) {
-		b.Job.Progress.AddReadWait(&b.Job.swarm.Log.Waiting, added)
+		b.Job.Progress.AddReadWait(b.Job.waiting, added)
 	}
 }

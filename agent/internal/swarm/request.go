@@ -23,6 +23,7 @@ type request struct {
 
 	mu      sync.Mutex
 	current resolve.Request
+	payer   payer // of the first real request
 	owner   jobOwner
 	asked   time.Time         // of the latest request that has an owner
 	outside time.Time         // of the latest one from outside any job
@@ -31,13 +32,19 @@ type request struct {
 }
 
 func newRequest(q resolve.Request) *request {
-	return &request{claimed: make(chan struct{}), owned: make(chan struct{}), timeout: time.NewTimer(q.Limit()), current: q}
+	return &request{claimed: make(chan struct{}), owned: make(chan struct{}), timeout: time.NewTimer(q.Limit()), current: q, payer: payerOf(q)}
 }
 
 func (r *request) get() resolve.Request {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	return r.current
+}
+
+func (r *request) getPayer() payer {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return r.payer
 }
 
 // merge claims the job, or raises the readiness that is wanted.
@@ -51,7 +58,7 @@ func (r *request) merge(q resolve.Request, state *progress.Tracker) {
 		q.Array = cmp.Or(q.Array, r.current.Array) // a node's hooks may not know it
 		// Keep the original Delegation. A job cannot become delegated later, because Job.seedLeases is allocated only when the job is created.
 		q.Delegation = r.current.Delegation
-		r.current = q
+		r.current, r.payer = q, payerOf(q)
 		close(r.claimed)
 	case progress.Satisfies(r.current.Ready, q.Ready):
 		return

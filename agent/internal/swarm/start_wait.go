@@ -6,6 +6,7 @@ import (
 
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/internal/swarm/resolve"
+	"github.com/muster-hpc/muster/agent/internal/swarm/telemetry"
 )
 
 // BeginWait records, for reports and metrics, that the sender of q is blocked on this node until the job is ready, has failed or has
@@ -14,19 +15,19 @@ func (j *Job) BeginWait(q resolve.Request) (end func()) {
 	if q.Waited < 0 || q.Announced || q.Delegation != "" || !delaysAJob(q) {
 		return func() {}
 	}
-	end = j.Progress.BeginWait(&j.swarm.Log.Waiting, q.Step, q.Waited)
+	end = j.Progress.BeginWait(j.waiting, q.Step, q.Waited)
 	name := control.PartLaterStep
 	if len(q.Hosts) < len(j.Request().Hosts) {
 		name = control.PartSubsetStep
 	}
-	j.Progress.AddLaterWait(&j.swarm.Log.Waiting, name, q.Waited, q.CredentialHelper)
+	j.Progress.AddLaterWait(j.waiting, name, q.Waited, q.CredentialHelper)
 	return end
 }
 
 // AddMountWait records the time that a user's process has just taken to open the staged image.
 func (j *Job) AddMountWait(took time.Duration) {
 	if delaysAJob(j.Request()) {
-		j.Progress.AddMountWait(&j.swarm.Log.Waiting, took)
+		j.Progress.AddMountWait(j.waiting, took)
 	}
 }
 
@@ -35,11 +36,31 @@ func delaysAJob(q resolve.Request) bool { return !q.Leased || !isOutsideJobs(q.J
 
 func isOutsideJobs(name string, nodes int) bool { return nodes == 1 && defaultName.MatchString(name) }
 
+// A payer says who bears the waits of a user's 'muster stage'. It is zero for other requests.
+type payer struct {
+	job    string // the scheduler's job in which the command ran
+	nobody bool   // the command only fills the nodes' caches, outside any job
+}
+
+func payerOf(q resolve.Request) payer {
+	return payer{job: q.Within, nobody: q.NoMount && q.StagedOn != "" && q.Within == "" && hasDefaultName(q)}
+}
+
+// waitingOf returns where a request's waits count. Those that delay no job stay out of the node's metric, and share no time with jobs.
+func (sw *Swarm) waitingOf(q resolve.Request) *telemetry.Waiting {
+	if payerOf(q).nobody {
+		return new(telemetry.Waiting)
+	}
+	return &sw.Log.Waiting
+}
+
 // addWaits completes the job's record.
 func (j *Job) addWaits(r *control.Record) {
 	r.StartWait, r.Step = j.Progress.StartWait()
+	payer := j.request.getPayer()
+	r.Within, r.StartWait.Beforehand = payer.job, payer.nobody
 	if !j.traits().Member { // a member does not see the node's other waits
-		r.Share = j.Progress.Share(&j.swarm.Log.Waiting)
+		r.Share = j.Progress.Share(j.waiting)
 	}
 	// Before a lease, the caller has waited only for its own lookup of the tag.
 	if w := r.StartWait; j.Request().Leased && len(w.Spans) > 0 && w.Spans[0].Start < 0 {

@@ -86,7 +86,7 @@ func (sw *Swarm) RequestOf(ctx context.Context, c control.Caller, q control.Stag
 	o.ForStep, o.CallerPID = q.ForStep && q.Here, int(c.PID)
 	isOfSitesProlog := o.UID != c.UID && q.Job != ""
 	if !q.Here && !q.Announce && !isOfSitesProlog {
-		o.StagedOn, o.Within = sw.o.Name, q.Within
+		o.StagedOn, o.Within, o.IdleNodes = sw.o.Name, q.Within, idleNodesOf(q)
 	}
 	// A job with a name of its own keeps its version, and nodes that are asked one by one could disagree.
 	if ref.File != "" && q.Job == "" && q.Revision == "" && !q.Here && !q.Announce {

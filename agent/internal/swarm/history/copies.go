@@ -38,7 +38,11 @@ func (h *History) handleCopy(_ context.Context, from string, r control.Record) (
 		return struct{}{}, fmt.Errorf("%w: an incomplete history record", peer.ErrProtocol)
 	}
 	r.State.Host, r.Bound = from, -1
-	return struct{}{}, h.copies.saveAs(nameStart(r)+nodeTag(from)+jobTag(r.Job)+nameEnd(r.ID), r)
+	tags := nodeTag(from) + jobTag(r.Job)
+	if r.Within != "" {
+		tags += jobTag(r.Within)
+	}
+	return struct{}{}, h.copies.saveAs(nameStart(r)+tags+nameEnd(r.ID), r)
 }
 
 // copiedStages returns the copies of a job's records that list its nodes.

@@ -48,7 +48,7 @@ func (q query) matches(c control.Record) bool {
 		return slices.Contains(q.IDs, c.ID)
 	}
 	isOfUser := q.UID < 0 || c.UID == q.UID
-	isOfJob := q.Job == "" || belongsTo(c.Job, q.Job) || c.ID == q.Job
+	isOfJob := q.Job == "" || belongsTo(c.Job, q.Job) || belongsTo(c.Within, q.Job) || c.ID == q.Job
 	return isOfUser && isOfJob
 }
 

@@ -110,6 +110,20 @@ func (j recordedJob) hasSilentNode() bool {
 	return slices.ContainsFunc(j.hosts, func(h control.HostRecords) bool { return h.Error != "" })
 }
 
+// adoptStages gives the job's name to the stages that it has begun with 'muster stage'. It drops what other jobs have recorded of them.
+func (j *recordedJob) adoptStages() {
+	for i, s := range j.stages {
+		isInside := s.Within == j.name || strings.HasPrefix(s.Within, j.name+".")
+		if !isInside {
+			continue
+		}
+		j.stages[i].Job = s.Within
+		for k, h := range j.hosts {
+			j.hosts[k].Records = slices.DeleteFunc(h.Records, func(r control.Record) bool { return r.ID == s.ID && r.Within != s.Within })
+		}
+	}
+}
+
 // mergeJobs joins the records of the same job, which may have run some steps with agents and some without.
 func mergeJobs(staged, own []recordedJob) []recordedJob {
 	for _, j := range own {
@@ -200,6 +214,7 @@ func (q Query) findAt(ctx context.Context, source Source, meanings [][]stagedJob
 			j.stages, err = q.records(ctx, source, request, func(h control.HostRecords) { j.hosts = append(j.hosts, h) })
 			switch {
 			case err == nil:
+				j.adoptStages()
 				found = append(found, j)
 			case isNotFound(err):
 				notFound = cmp.Or(notFound, err)

@@ -137,3 +137,20 @@ func TestLoopShowsItsSlowestStages(t *testing.T) {
 		}
 	}
 }
+
+// Two jobs have each waited 4 s for the same 'muster stage'.
+func TestJobHasItsOwnStageCommand(t *testing.T) {
+	j := recordedJob{stagedJob: stagedJob{name: "slurm-2"}, hosts: []control.HostRecords{{Host: "n1"}}}
+	for i, within := range []string{"slurm-1", "slurm-2"} {
+		r := control.Record{
+			ID: "muster-0/1", Job: "muster-0", Within: within, Hosts: []string{"n1"}, Began: time.Unix(1e9+60*int64(i), 0),
+			State: control.HostState{Phase: control.PhaseDone, Took: 4 * time.Second},
+		}
+		j.stages, j.hosts[0].Records = []control.Record{r}, append(j.hosts[0].Records, r)
+	}
+	j.adoptStages()
+	all, err := Query{}.reportsOf([]recordedJob{j})
+	if err != nil || all[0].Job != "slurm-2" || all[0].Waiting != 4 {
+		t.Errorf("%+v, %v", all, err)
+	}
+}
