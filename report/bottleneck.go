@@ -42,11 +42,10 @@ func (e explainer) bottleneck(seconds float64) (_ Delay, found bool) {
 // aboutOrigin continues a sentence that blames the image's origin with its outage, or with what else could have caused the wait.
 func (e explainer) aboutOrigin() string {
 	down := e.most(func(v *visit) float64 { return measured(v.Record).Downtime.Seconds() })
-	sharedWithOtherStages := len(e.run) == 1 && e.r.Bytes.Sent+e.r.Bytes.Peer > 0
 	switch {
 	case down >= slowStart:
 		return fmt.Sprintf("; its data stopped for %.0f s", down)
-	case sharedWithOtherStages: // there is no other node's rate to compare with
+	case len(e.run) == 1 || e.r.Bytes.Peer == 0: // no rate between nodes shows that their links are fast
 		return ", unless a node's link was slow"
 	}
 	return ""
