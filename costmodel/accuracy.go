@@ -16,16 +16,29 @@ type Accuracy struct {
 
 type printedErrors struct{ seen, unseen, sizeOnly, slowest []float64 }
 
-// printed evaluates the plain pull of a run as [Estimate] does with default parameters, but without fitting the registry's total rate.
+// printed evaluates a run's row as [Estimate] does with default parameters. For a plain pull, it does not fit the rates of the site.
 func (m *Model) printed(r *run) figures {
 	from := registry(r.Strategy)
+	if isRuntime(r.Strategy) || byMuster(r.Strategy) { // an estimate does not know the runtime
+		from = Registry(r.Image)
+	}
 	s := Scenario{
 		Hosts: r.Nodes, Slow: m.Plain().Spread.SlowShare, Parameters: Defaults(m, from),
 		Model: m, Registry: from, Instance: r.Instance,
 	}
 	images := []piece{{name: r.Image, hosts: r.Nodes, bytes: r.Total, newBytes: r.New, layers: int(r.Layers)}}
+	images[0].use.Compresses = r.Strategy == apptainerPull
 	s.predict(images)
-	return s.evaluate(StrategyRegistry, images, s.middle())
+	if !byMuster(r.Strategy) {
+		return s.evaluate(StrategyRegistry, images, s.middle())
+	}
+	s.fitRegistry()
+	s.fitLink()
+	images[0].largest = r.New / max(1, r.Layers)
+	if m.staged(r) {
+		return s.evaluate(StrategyFirst, images, s.middle())
+	}
+	return s.evaluate(StrategyIndexed, images, s.middle())
 }
 
 func (e *printedErrors) add(m *Model, events []Event) error {

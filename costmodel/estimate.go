@@ -188,6 +188,8 @@ type piece struct {
 	pull, smallPull, staged float64
 	// unlimited is a plain pull without the limit of a site's registry, or 0 if that has none.
 	unlimited float64
+
+	pullConverts bool // pull includes the time to make a file of the image
 }
 
 // pieces follow the caches of hosts through the sequence: by layers, of which each is pulled once.
@@ -230,7 +232,7 @@ func Estimate(s Scenario) (Estimation, error) {
 	ps := s.pieces()
 	e := Estimation{Hosts: s.Hosts, Notes: s.predict(ps)}
 	if len(pulled(ps)) > 0 {
-		e.Notes = slices.Concat(e.Notes, s.fitRegistry(), s.Model.mixedRuntimes())
+		e.Notes = slices.Concat(e.Notes, s.fitRegistry(), s.fitLink())
 		e.Notes = append(e.Notes, s.applyGivenRate(pulled(ps))...)
 	}
 	for i, p := range ps {

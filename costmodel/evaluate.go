@@ -74,7 +74,9 @@ func (m *Model) evaluate(events []Event, e *errorsOf) error {
 	for i := range runs {
 		before := runs[i].before()
 		pull := m.predictPull(&before)
-		if before.plain() {
+		lacksFormula := byMuster(before.Strategy) && before.New > 0 &&
+			!slices.ContainsFunc(m.Runs, func(l learned) bool { return l.Strategy == before.Strategy })
+		if before.plain() || lacksFormula {
 			pull = math.Log(m.printed(&before).median)
 		}
 		hosts := m.hosts(&before, pull)

@@ -3,6 +3,7 @@ package costmodel
 import (
 	"cmp"
 	"fmt"
+	"maps"
 	"math"
 	"slices"
 	"strings"
@@ -125,13 +126,50 @@ func (p *predictor) imageName(name string) string {
 	return name
 }
 
+// apptainerPull is the strategy of a study's pulls that include the conversion to a SIF.
+const apptainerPull = "apptainer"
+
+// isRuntime reports whether a strategy names a study's container runtime, where others name a registry.
+func isRuntime(strategy string) bool {
+	return slices.Contains([]string{apptainerPull, "containerd", "podman", "skopeo-umoci"}, strategy)
+}
+
+// setupsFor returns the set-ups that convert the image if its job does, and the others if not. If there are none, all count.
+func (p *predictor) setupsFor(image piece) []setup {
+	matching := slices.DeleteFunc(slices.Clone(p.setups), func(s setup) bool { return (s.Strategy == apptainerPull) != image.use.converts() })
+	if len(matching) == 0 {
+		return p.setups
+	}
+	return matching
+}
+
+// includesConversion reports whether the time that p predicts for an image is that of its conversion too. p may be nil.
+func (p *predictor) includesConversion(image piece) bool {
+	return p != nil && p.setupsFor(image)[0].Strategy == apptainerPull
+}
+
+// averaged returns a note if a site's plain pulls are predicted from several strategies.
+func (p *predictor) averaged(images []piece) []string {
+	for _, image := range images {
+		strategies := map[string]bool{}
+		for _, s := range p.setupsFor(image) {
+			strategies[s.Strategy] = true
+		}
+		if len(strategies) > 1 && p.model != Study() {
+			return []string{fmt.Sprintf("Plain pulls are an average of %.200s; for one of them, fit a model on its rows alone.",
+				strings.Join(slices.Sorted(maps.Keys(strategies)), ", "))}
+		}
+	}
+	return nil
+}
+
 // seconds predicts the median node's time. It is 0 for a nil predictor.
 func (p *predictor) seconds(image piece, nodes int) float64 {
 	if p == nil || image.newBytes == 0 {
 		return 0
 	}
 	var sum, weights float64
-	for _, s := range p.setups {
+	for _, s := range p.setupsFor(image) {
 		r := s.run
 		r.Image = p.imageName(image.name)
 		r.Nodes = max(nodes, slices.Min(s.nodes)) // nothing shows that still smaller clusters are faster

@@ -154,11 +154,7 @@ func (s *Scenario) fitRegistry() []string {
 		rate.Low, rate.Mid, verdict = seen, math.Sqrt(seen*rate.High), "its limit was not reached"
 	}
 	// muster does not unpack, so its complete pulls can prove a higher rate than plain ones.
-	isComplete := func(r *run) bool {
-		fetchedAll := r.Strategy == completeStart || r.isUnindexed()
-		return fetchedAll && m.staged(r)
-	}
-	proven := max(m.deliveries(isComplete, s.Registry)[1], m.rateOfDownloads(s.Registry))
+	proven := max(m.deliveries(m.fetchedAll, s.Registry)[1], m.rateOfDownloads(s.Registry))
 	if proven > rate.Mid {
 		seen, rate, verdict = proven, Range{proven / 1.25, proven, max(rate.High, 2*proven)}, "it may be faster"
 	}
@@ -172,30 +168,50 @@ func (s *Scenario) fitRegistry() []string {
 	return notes
 }
 
+// fitLink takes the fastest download of a single node as a bound of the nodes' link, if more nodes together got more. It returns notes.
+func (s *Scenario) fitLink() []string {
+	m, link := s.Model, s.Parameters[ParamLink]
+	if m == nil || m == Study() || link.Origin != Assumed {
+		return nil
+	}
+	var perNode, together float64
+	for _, l := range m.runsFrom((*run).plain, s.Registry) {
+		if rate := runmark.OriginRateOf(l.ID); rate > 0 {
+			perNode, together = max(perNode, rate/float64(max(1, l.Hosts))), max(together, rate)
+		}
+	}
+	ofMuster := max(m.deliveries(m.fetchedAll, s.Registry)[1], m.rateBehindReads(s.Registry, 0))
+	fastest := max(perNode, ofMuster)
+	if together < 1.5*fastest || fastest >= link.Low || perNode == 0 {
+		return nil
+	}
+	rates := m.deliveries((*run).plain, s.Registry)
+	switch seen, withHalf := highestRates(rates); {
+	case ofMuster > 0 && ofMuster < s.Parameters[ParamInflate].Low/2: // neither one connection nor indexing limits muster to that
+		s.Parameters.set(ParamLink, "B/s", Range{fastest / 1.1, fastest, 1.5 * fastest}, Fitted, "network rate of each node: fitted on "+m.Source)
+		return []string{fmt.Sprintf("No node received more than %.1f MB/s in the model's data, so all rows take that as its link (--link).", fastest/1e6)}
+	case withHalf >= saturation*seen: // the nodes have divided the registry's link
+		return nil
+	case withHalf > 0:
+		link.Low = fastest
+		s.Parameters[ParamLink] = link
+	}
+	return []string{fmt.Sprintf("No node downloaded faster than %.1f MB/s in the model's data. If that is its link, muster is slower than shown; "+
+		"give --link, or add a study with muster-complete.", fastest/1e6)}
+}
+
+// fetchedAll reports whether muster downloaded the whole image during a run, so that its time shows a rate.
+func (m *Model) fetchedAll(r *run) bool {
+	needsAll := r.Strategy == completeStart || r.isUnindexed()
+	return needsAll && m.staged(r)
+}
+
 // rateOfDownloads returns the highest rate of the plain pulls whose download was timed by itself, or 0.
 func (m *Model) rateOfDownloads(from string) (rate float64) {
 	for _, l := range m.runsFrom((*run).plain, from) {
 		rate = max(rate, runmark.OriginRateOf(l.ID))
 	}
 	return rate
-}
-
-// mixedRuntimes returns a note if a site's model has plain pulls by several strategies.
-func (m *Model) mixedRuntimes() []string {
-	if m == nil || m == Study() {
-		return nil
-	}
-	strategies := map[string]bool{}
-	for _, l := range m.Runs {
-		if l.plain() {
-			strategies[l.Strategy] = true
-		}
-	}
-	if len(strategies) < 2 {
-		return nil
-	}
-	return []string{fmt.Sprintf("Plain pulls are an average of %.200s; for one of them, fit a model on its rows alone.",
-		strings.Join(slices.Sorted(maps.Keys(strategies)), ", "))}
 }
 
 // applyGivenRate raises the assumed rate of one response to a pull's given rate, for all strategies alike. It returns a note if other

@@ -2,6 +2,8 @@ package costmodel
 
 import (
 	"fmt"
+	"math"
+	"slices"
 	"strings"
 	"testing"
 )
@@ -310,5 +312,71 @@ func TestReadsOfIndexedImages(t *testing.T) {
 		if mount := Defaults(m, "")[paramSiteMount].Mid; mount > 2 {
 			t.Errorf("%s: a mount takes %g s", name, mount)
 		}
+	}
+}
+
+// timedRuns are pulls of 10 to 40 MB, in which each of so many nodes gets the given rate. mark ends their IDs.
+func timedRuns(strategy string, nodes int, rate float64, mark string) (events []Event) {
+	for _, bytes := range []float64{10e6, 20e6, 40e6} {
+		for node := range nodes {
+			events = append(events, Event{
+				Run: fmt.Sprint(strategy, nodes, bytes) + mark, Strategy: strategy, Image: fmt.Sprint("app:", bytes), Content: ContentApp,
+				TotalBytes: bytes, NewBytes: bytes, ClusterNodes: nodes, Node: itoa(node), Pull: bytes / rate,
+			})
+		}
+	}
+	return events
+}
+
+// estimateFrom fits a model, and estimates 40 MB on some nodes.
+func estimateFrom(t *testing.T, hosts int, use Use, events ...[]Event) Estimation {
+	t.Helper()
+	m, err := Fit(slices.Concat(events...), "site")
+	if err != nil {
+		t.Fatal(err)
+	}
+	s := Scenario{Images: sequence(1, true, 20, 20), Hosts: hosts, Model: m, Parameters: Defaults(m, "")}
+	s.Images[0].Use = use
+	s.Parameters.Give(ParamPrice, exactly(1), "")
+	e, err := Estimate(s)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return e
+}
+
+// Each node's link has 5 MB/s, so 40 MB need 8 s with muster too.
+func TestSlowLinksBoundMuster(t *testing.T) {
+	one, four := timedRuns("skopeo-umoci", 1, 5e6, "+origin=5000000"), timedRuns("skopeo-umoci", 4, 5e6, "+origin=20000000")
+	e := estimateFrom(t, 4, Use{}, one, four)
+	if got := e.Outcome(StrategyFirst).Median; got.High < 8 || !strings.Contains(fmt.Sprint(e.Notes), "--link") {
+		t.Errorf("%+v, %q", got, e.Notes)
+	}
+	e = estimateFrom(t, 1, Use{}, four, timedRuns(completeStart, 4, 5e6, ""))
+	for _, name := range []string{StrategyRegistry, StrategyFirst} {
+		if got := e.Outcome(name).Median.Mid; got < 7.9 || got > 9 {
+			t.Errorf("%s takes %g s", name, got)
+		}
+	}
+}
+
+// podman takes 1 s, and Apptainer 10 s with its conversion.
+func TestApptainersPullsAreNotAveragedWithOthers(t *testing.T) {
+	for want, use := range map[float64]Use{1: {}, 10: {Compresses: true}} {
+		e := estimateFrom(t, 1, use, timedRuns("podman", 1, 40e6, ""), timedRuns(apptainerPull, 1, 4e6, ""))
+		if got := e.Outcome(StrategyRegistry).Median.Mid; math.Abs(got/want-1) > 0.1 {
+			t.Errorf("%+v takes %g s, want %g s", use, got, want)
+		}
+	}
+}
+
+// Four nodes share a registry of 4 MB/s, which muster has for one copy.
+func TestMustersRunsAreScoredAgainstMustersRow(t *testing.T) {
+	m, err := Fit(slices.Concat(timedRuns("podman", 1, 4e6, ""), timedRuns("podman", 4, 1e6, "")), "site")
+	if err != nil {
+		t.Fatal(err)
+	}
+	if scores, err := Evaluate(m, timedRuns(completeStart, 4, 4e6, "")); err != nil || scores.All.MdAPE > 0.25 {
+		t.Errorf("%+v, %v", scores, err)
 	}
 }

@@ -218,6 +218,7 @@ func (s *Scenario) predict(images []piece) (notes []string) {
 	}
 	for i, p := range images {
 		images[i].pull, images[i].smallPull = plain.seconds(p, p.pullers()), plain.seconds(p, min(p.pullers(), studyNodes))
+		images[i].pullConverts = plain.includesConversion(p)
 		images[i].staged = staged.seconds(p, p.hosts)
 	}
 	if len(pulled(images)) > 0 {
@@ -228,7 +229,7 @@ func (s *Scenario) predict(images []piece) (notes []string) {
 		for i := range pulls {
 			pulls[i].hosts = pulls[i].pullers()
 		}
-		notes = append(notes, plain.extrapolation("plain pulls", pulls)...)
+		notes = append(notes, slices.Concat(plain.extrapolation("plain pulls", pulls), plain.averaged(pulls))...)
 		_, isNamed := plain.model.Growth(s.Registry)
 		isMeasured := slices.ContainsFunc(plain.model.Runs, func(l learned) bool { return l.plain() && Registry(l.Image) == s.Registry })
 		if !isNamed && !isMeasured && s.Registry != "" {

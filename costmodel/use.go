@@ -17,6 +17,8 @@ type Use struct {
 	PullsPerNode int `json:"pulls_per_node,omitempty"`
 }
 
+func (u Use) converts() bool { return u.Compresses || u.Conversion == ConvertedInJob }
+
 func (u Use) copies() float64 { return float64(max(1, u.PullsPerNode)) }
 
 // A Conversion says when an image becomes a file on the shared file system.
@@ -72,9 +74,13 @@ func (s *Scenario) readConverted(strategy string, p piece, v, known values) (t s
 	return t
 }
 
-// compress is the time for a node to make a squashfs of each copy that it pulls.
+// compress is the time for a node to make a squashfs of each copy that it pulls, beyond the time of the pull.
 func (v values) compress(p piece) float64 {
-	return p.use.copies() * p.bytes * unpackRatio / compressRate / v[ParamCores]
+	copies := p.use.copies()
+	if p.pullConverts {
+		copies--
+	}
+	return copies * p.bytes * unpackRatio / compressRate / v[ParamCores]
 }
 
 // readImageFile is like readSquashfs, but also for a file that the nodes read whole.
