@@ -122,7 +122,7 @@ this and also starts the agents. 'muster doctor' checks the result.`,
 	c.Flags().StringVar(&s.Site.Hooks, "hooks", s.Site.Hooks, "directory for the hooks; any other than the default must be on all nodes before you reconfigure")
 	c.Flags().StringVar(&s.Site.Plugin, "plugin", s.Site.Plugin, "path for the plug-in, the same on all nodes")
 	c.Flags().StringVar(&s.Enroot, "enroot", s.Enroot, "enroot mounts file for pyxis; written only if its directory exists")
-	a.installsScheduler(c, "scontrol reconfigure", func(ctx context.Context, change *install.Change) error {
+	a.installsScheduler(c, "scontrol reconfigure (before Slurm 23.11, also restart slurmctld)", func(ctx context.Context, change *install.Change) error {
 		if err := complete(); err != nil {
 			return err
 		}

@@ -61,7 +61,7 @@ func (o Options) slurm(ctx context.Context, in install.SlurmInstallation) (sched
 	}
 	s.reload = func(ctx context.Context, c *install.Change) error {
 		if o.IsController {
-			return reconfigure(ctx, in, cluster)
+			return reconfigure(ctx, c, in, cluster)
 		}
 		if c.Changed(in.Conf) && systemctl(ctx, "is-active", "slurmd.service") == nil { // the node has its own copy
 			return systemctl(ctx, "reload", "slurmd.service")

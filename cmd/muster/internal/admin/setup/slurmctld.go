@@ -15,12 +15,13 @@ import (
 	"github.com/muster-hpc/muster/jobhooks/slurm"
 )
 
-// reconfiguresNodes is the first version of Slurm whose controller survives a reconfiguration that adds or removes nodes.
-const reconfiguresNodes = "23.11.0"
+// reconfiguresWhole is the first version of Slurm whose controller restarts itself to reconfigure. Earlier ones exit if nodes are added or
+// removed, and ignore a new PrologSlurmctld or EpilogSlurmctld.
+const reconfiguresWhole = "23.11.0"
 
 // checkReconfigurable returns an error if the site's pending edits of slurm.conf would make slurmctld exit.
 func checkReconfigurable(ctx context.Context, in install.SlurmInstallation, cluster slurm.Cluster) error {
-	if in.Version >= slurm.ParseVersion(reconfiguresNodes) {
+	if in.Version >= slurm.ParseVersion(reconfiguresWhole) {
 		return nil
 	}
 	running, err := in.Running(ctx, cluster)
@@ -75,10 +76,14 @@ func changedNodes(cluster slurm.Cluster, loaded string, limit int) (changed []st
 }
 
 // reconfigure has slurmctld load its configuration, if it is running, and verifies that it still is.
-func reconfigure(ctx context.Context, in install.SlurmInstallation, cluster slurm.Cluster) error {
+func reconfigure(ctx context.Context, c *install.Change, in install.SlurmInstallation, cluster slurm.Cluster) error {
 	running, err := in.Running(ctx, cluster)
 	if running == "" || err != nil {
 		return err
+	}
+	if ignoresNewHooks(in.Version, running) {
+		c.Note("restart slurmctld: Slurm %v runs new controller hooks only then; until then, an array's tasks may resolve a tag differently, "+
+			"and cancelled jobs wait for their prologs", in.Version)
 	}
 	_, refused := in.Run(ctx, "scontrol", "reconfigure")
 	running, err = in.Running(ctx, cluster)
@@ -86,4 +91,13 @@ func reconfigure(ctx context.Context, in install.SlurmInstallation, cluster slur
 		return errors.Join(refused, errors.New("slurmctld has stopped: see its log, and start it again"))
 	}
 	return cmp.Or(refused, err)
+}
+
+// ignoresNewHooks reports whether a controller with the given output of 'scontrol show config' needs a restart to run its hooks.
+func ignoresNewHooks(v slurm.Version, running string) bool {
+	isUnset := func(key string) bool {
+		return slices.Contains([]string{"", "(null)"}, slurm.Setting([]byte(running), key))
+	}
+	lacksHook := isUnset("PrologSlurmctld") || isUnset("EpilogSlurmctld")
+	return lacksHook && v < slurm.ParseVersion(reconfiguresWhole)
 }

@@ -23,3 +23,12 @@ func TestChangedNodes(t *testing.T) {
 		}
 	}
 }
+
+func TestOldControllerNeedsARestartForNewHooks(t *testing.T) {
+	const without = "EpilogSlurmctld         = (null)\nPrologSlurmctld         = /etc/slurm/own\n"
+	with := strings.Replace(without, "(null)", "/etc/slurm/own", 1)
+	old, recent := slurm.ParseVersion("22.05.8"), slurm.ParseVersion("24.11.5")
+	if !ignoresNewHooks(old, without) || ignoresNewHooks(old, with) || ignoresNewHooks(recent, without) {
+		t.Error("only 22.05 without an EpilogSlurmctld needs a restart")
+	}
+}
