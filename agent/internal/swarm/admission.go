@@ -53,11 +53,12 @@ const (
 
 // jobFacts is all that admission knows of a job.
 type jobFacts struct {
-	state   jobState
-	owner   jobOwner
-	mounted bool
-	ready   control.Ready // what the cache has now; set in stateStaged
-	try     string        // see resolve.Request.Try
+	state       jobState
+	owner       jobOwner
+	mounted     bool
+	onlyFetches bool          // a user has staged it with --no-mount
+	ready       control.Ready // what the cache has now; set in stateStaged
+	try         string        // see resolve.Request.Try
 	// needsCredentials says that the image could not be resolved, and that no request of its user has arrived yet.
 	needsCredentials bool
 }
@@ -68,6 +69,7 @@ func (j *Job) facts() jobFacts {
 		return jobFacts{}
 	}
 	f := jobFacts{state: j.state(), owner: j.request.getOwner(), mounted: j.inUse(), try: j.Request().Try}
+	f.onlyFetches = j.Request().NoMount && j.Request().StagedOn != ""
 	f.needsCredentials = !j.Claimed() && j.resolution.GaveUp()
 	if f.state == stateStaged {
 		f.ready = j.currentState().Ready
@@ -112,6 +114,8 @@ func admit(job jobFacts, q resolve.Request, from string) admission {
 		return admitNew
 	case job.state == stateFailing, job.state == stateFailed && isSameCall:
 		return admitObserve
+	case job.onlyFetches && !q.NoMount && !q.Announced:
+		return admitNew
 	case job.state == stateStaging, job.state == stateStaged && progress.Satisfies(job.ready, q.Ready):
 		return admitMerge
 	}

@@ -20,6 +20,8 @@ func TestAdmit(t *testing.T) {
 		"during staging":                {jobFacts{state: stateStaging}, complete, "", admitMerge},
 		"after staging":                 {jobFacts{state: stateStaged, ready: control.Complete}, complete, "", admitMerge},
 		"after data was lost":           {jobFacts{state: stateStaged, ready: control.Mounted}, complete, "", admitNew},
+		"a mount after --no-mount":      {jobFacts{state: stateStaged, ready: control.Complete, onlyFetches: true}, complete, "", admitNew},
+		"--no-mount again":              {jobFacts{state: stateStaging, onlyFetches: true}, resolve.Request{NoMount: true}, "", admitMerge},
 		"a late announcement":           {jobFacts{state: stateFailed, mounted: true}, announced, "", admitObserve},
 		"an outside seed":               {jobFacts{state: stateFailed, owner: ownedByOutside}, complete, "peer", admitObserve},
 		"a peer and a failed lease":     {jobFacts{state: stateFailed, owner: ownedByLease}, complete, "peer", admitObserve},
