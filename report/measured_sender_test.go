@@ -26,6 +26,7 @@ func TestSlowSenderIsNamedOnlyBesideAFasterSource(t *testing.T) {
 		"the receiver's link":   {[]Host{node("a", "b", slow), node("b", "", fast)}, ""},
 		"both directions":       {[]Host{node("a", "b", fast), node("b", "a", fast)}, ""},
 		"a node of another job": {[]Host{node("a", "outside", fast), node("b", "outside", fast)}, ""},
+		"all links are full":    {[]Host{node("a", "b", fast), node("b", "", fast), node("c", "a", slow)}, ""},
 	} {
 		if got := slowSender(c.hosts, 10); got != c.want {
 			t.Errorf("%s: the slow sender is %q, want %q", name, got, c.want)

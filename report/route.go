@@ -23,7 +23,7 @@ const podsRunning control.Ready = "running"
 
 func routeOf(stage control.Record, hosts []Host) route {
 	by := route{agentless: stage.Agentless, job: stage.Job, nodes: hostNames(stage.Hosts)}
-	by.mounted = slices.ContainsFunc(hosts, func(h Host) bool { return h.Mount != "" })
+	by.mounted = stage.Within == "" && slices.ContainsFunc(hosts, func(h Host) bool { return h.Mount != "" })
 	switch prefix, _, _ := strings.Cut(stage.Job, "-"); {
 	case stage.Asked == podsRunning:
 		by.scheduler = "kubernetes"

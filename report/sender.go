@@ -25,7 +25,7 @@ func slowSender(hosts []Host, seconds float64) string {
 // measuredSender returns the only node that took much of some seconds to send what it had ready, to a node whose other sources were
 // much faster. Those show that the receiver's link was not the limit.
 func measuredSender(hosts []Host, seconds float64) (sender string) {
-	var longest float64
+	var longest, sent float64
 	for _, h := range hosts {
 		peer := h.Work.SlowestPeer
 		waited := peer.Waited.Seconds()
@@ -36,10 +36,16 @@ func measuredSender(hosts []Host, seconds float64) (sender string) {
 		if sender != "" && peer.Host != sender {
 			return ""
 		}
-		sender, longest = peer.Host, max(longest, waited)
+		sender, longest, sent = peer.Host, max(longest, waited), max(sent, rate(peer.Bytes, waited))
 	}
 	isInJob := slices.ContainsFunc(hosts, func(h Host) bool { return h.Host == sender }) // others limit their rate on purpose
-	if longest < enough*seconds || !isInJob {
+	// A full link starves some of its connections, so a node that waited as much for another sender puts the blame in doubt.
+	hasRival := slices.ContainsFunc(hosts, func(h Host) bool {
+		peer := h.Work.SlowestPeer
+		isAsSlow := peer.Waited.Seconds() >= enough*seconds && rate(peer.Bytes, peer.Waited.Seconds()) < faster*sent
+		return isAsSlow && h.Host != sender && peer.Host != sender
+	})
+	if longest < enough*seconds || !isInJob || hasRival {
 		return ""
 	}
 	return sender

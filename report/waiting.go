@@ -142,7 +142,9 @@ func chargeIdleNodes(runs [][]*visit) {
 			return max(idle, 0)
 		}
 		v.cost.forPeer += v.cost.start * idleDuring(v.own)
-		v.cost.forPeersReads = v.cost.reads * idleDuring(v.readSpans())
+		if v.Within == "" { // any of the job's programs may read what its script has staged
+			v.cost.forPeersReads = v.cost.reads * idleDuring(v.readSpans())
+		}
 	}
 }
 

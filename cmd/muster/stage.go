@@ -5,8 +5,8 @@ import (
 	"fmt"
 	"io"
 	"log/slog"
-	"os"
 	"maps"
+	"os"
 	"slices"
 	"strings"
 

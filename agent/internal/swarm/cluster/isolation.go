@@ -76,7 +76,7 @@ func (n *Node) noteAnswer(c *Contacts, name string, err error) {
 
 // CheckIsolation decides whether a job that has reached no peer so far is isolated. It pings the nodes of the pulls that the job is going
 // to follow, and the node that it has failed to reach, which may only have been slow. Those may be down without gossip knowing it yet, so
-// it pings some other nodes too.
+// it then pings some other nodes.
 func (n *Node) CheckIsolation(ctx context.Context, c *Contacts, earlier []Pull) {
 	if c.reached.Load() {
 		return
@@ -89,14 +89,14 @@ func (n *Node) CheckIsolation(ctx context.Context, c *Contacts, earlier []Pull) 
 		names = append(names, *name)
 	}
 	hosts := slices.DeleteFunc(n.Others(n.Members()), func(h peer.Host) bool { return !slices.Contains(names, h.Name) })
-	if len(hosts) > 0 {
-		hosts = append(hosts, n.witnesses(names)...)
+	anyResponds := func(hosts []peer.Host) bool {
+		return slices.Contains(FanOut(hosts, 16, func(h peer.Host) bool { return n.Responds(ctx, h, n.Timeouts().Pulls()) }), true)
 	}
-	answers := FanOut(hosts, 16, func(h peer.Host) bool { return n.Responds(ctx, h, n.Timeouts().Pulls()) })
 	switch {
-	case slices.Contains(answers, true):
+	case len(hosts) == 0:
+	case anyResponds(hosts) || anyResponds(n.witnesses(names)):
 		c.reached.Store(true)
-	case len(hosts) > 0 && ctx.Err() == nil:
+	case ctx.Err() == nil:
 		c.unreachable.Store(&hosts[0].Name)
 	}
 }

@@ -118,7 +118,10 @@ func (j *recordedJob) adoptStages() {
 		}
 		j.stages[i].Job = s.Within
 		for k, h := range j.hosts {
-			j.hosts[k].Records = slices.DeleteFunc(h.Records, func(r control.Record) bool { return r.ID == s.ID && r.Within != s.Within })
+			j.hosts[k].Records = slices.DeleteFunc(h.Records, func(r control.Record) bool {
+				namesNoJob := r.StartWait == nil && r.Within == "" // as in releases up to 0.3.0
+				return r.ID == s.ID && r.Within != s.Within && !namesNoJob
+			})
 		}
 	}
 }
@@ -174,7 +177,7 @@ func (q Query) find(ctx context.Context, job string) ([]recordedJob, error) {
 		return nil, cause
 	case noAgent:
 		return nil, control.Errorf(control.CodeNoAgent, "job %s: your home directory has no record of it, and %v; "+
-			"if the cluster has agents, run this on one of the job's nodes or on the controller", job, cause)
+			"if the cluster has agents, run this on one of the job's nodes or on the controller; without them, a fast start on one node leaves no record", job, cause)
 	}
 	return nil, err
 }

@@ -88,6 +88,9 @@ func outcome(r *report.Report) string {
 	case hasNoImage:
 		return fmt.Sprintf("kept %s waiting for %s", units.Count(r.Ready, "node"), units.ExactSeconds(elapsed(r)))
 	}
+	if r.Ready == 0 {
+		return fmt.Sprintf("was not ready on any node %s after the first began", units.ExactSeconds(elapsed(r)))
+	}
 	state := string(r.Asked)
 	if r.IsPull() {
 		state = "pulled"

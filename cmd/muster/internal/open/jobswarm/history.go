@@ -178,6 +178,19 @@ func wasPrunedSince(root string, since time.Time) bool {
 	return err == nil && info.ModTime().After(since)
 }
 
+// addHosts gives a node list to the stages whose listing nodes did not wait, and so have no record.
+func addHosts(records []control.Record) {
+	hosts, isListed := map[string][]string{}, map[string]bool{}
+	for _, r := range records {
+		hosts[r.ID], isListed[r.ID] = append(hosts[r.ID], r.State.Host), isListed[r.ID] || len(r.Hosts) > 0
+	}
+	for i, r := range records {
+		if r.WaitOnly && !isListed[r.ID] {
+			records[i].Hosts, isListed[r.ID] = hosts[r.ID], true
+		}
+	}
+}
+
 // Records answers like an agent: with the stages of q.Job and their nodes' records, or without a job with all stages and the
 // records from q.Since on.
 func (History) Records(_ context.Context, q control.RecordsRequest, each func(control.RecordsEvent)) error {
@@ -192,7 +205,9 @@ func (History) Records(_ context.Context, q control.RecordsRequest, each func(co
 	var e control.RecordsEvent
 	stages := map[string]control.Record{}
 	isTruncated := !q.Since.IsZero() && wasPrunedSince(root, q.Since)
-	for _, r := range readRecords(root, pattern) {
+	records := readRecords(root, pattern)
+	addHosts(records)
+	for _, r := range records {
 		if len(r.Hosts) > 0 && !stages[r.ID].Began.After(r.Began) {
 			stages[r.ID] = r
 		}
