@@ -144,7 +144,7 @@ func (p Parameters) setPlain(m *Model, registry string) {
 		}
 		note := "longer pulls in larger clusters: between the best and the worst registry of " + m.Source
 		if registry != "" {
-			note += fmt.Sprintf(", which has no data of %q", registry)
+			note += fmt.Sprintf(", which does not show it for %q", registry)
 		}
 		set(ParamGrowth, "per 100 nodes", Range{best, best, worst}, Assumed, note)
 	}

@@ -203,9 +203,19 @@ func (e explainer) start() (all []Delay) {
 				d = Delay{Kind: CauseDisk, Cause: slowDiskCause(v.State.Host), Remedy: remedies[CauseDisk]}
 			}
 			d.Phase, d.Seconds = cmp.Or(d.Phase, phase), seconds
-			all = append(all, d)
+			all = addDelay(all, d)
 		}
 	}
+	return all
+}
+
+// addDelay appends d, or adds its time to a delay with the same cause, such as an outage that spans two phases.
+func addDelay(all []Delay, d Delay) []Delay {
+	i := slices.IndexFunc(all, func(other Delay) bool { return other.Cause == d.Cause })
+	if i < 0 {
+		return append(all, d)
+	}
+	all[i].Seconds += d.Seconds
 	return all
 }
 

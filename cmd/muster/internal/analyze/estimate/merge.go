@@ -20,7 +20,7 @@ var shortLabels = map[string]string{
 	costmodel.StrategyLater: "later", costmodel.StrategyAgain: "again",
 }
 
-// A mergedRow stands for strategies with the same wait and cost. It has the figures of the first.
+// A mergedRow stands for strategies with the same wait and cost. It has the figures of the first, and the ranges of all.
 type mergedRow struct {
 	costmodel.Outcome
 	Members []costmodel.Outcome
@@ -39,11 +39,19 @@ func merge(all []costmodel.Outcome) (rows []mergedRow) {
 		if i < 0 {
 			i, rows = len(rows), append(rows, mergedRow{Outcome: o})
 		} else {
+			rows[i].widenTo(o)
 			rows[i].Label += "; " + strings.TrimPrefix(o.Label, "muster, ")
 		}
 		rows[i].Members = append(rows[i].Members, o)
 	}
 	return rows
+}
+
+// widenTo makes the row's ranges include those of a further member.
+func (r *mergedRow) widenTo(o costmodel.Outcome) {
+	for own, other := range map[*costmodel.Quantity]costmodel.Quantity{&r.Median: o.Median, &r.Slowest: o.Slowest, &r.NodeHours: o.NodeHours, &r.Cost: o.Cost} {
+		own.Low, own.High = min(own.Low, other.Low), max(own.High, other.High)
+	}
 }
 
 // shortLabel fits beside a bar.

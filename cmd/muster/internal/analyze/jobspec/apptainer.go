@@ -50,16 +50,22 @@ func (r *scriptReader) countPullsOfTasks(at place, c cmdline.Command) {
 		return
 	}
 	ref := r.apptainerImage(at, arg)
-	isPulledBefore := slices.ContainsFunc(r.job.Images, func(i Image) bool { return i.Ref == ref && i.Nodes >= at.running() })
+	isKnown := slices.ContainsFunc(r.job.Images, func(i Image) bool { return i.Ref == ref })
+	isPulledBefore := isKnown && r.job.image(ref).Nodes >= min(at.running(), cmp.Or(r.job.Nodes, maxNodes))
 	isInSharedCache := r.cached[ref] && !r.hasLocalCache()
 	isCached := isInSharedCache || isPulledBefore
+	followsSmallerStep := isKnown && !isCached && at.submission == nil
+	if followsSmallerStep && !r.hasLocalCache() {
+		r.job.note(fmt.Sprintf("Line %d is priced as a pull on each node; with a shared cache, it finds the image of an earlier step instead.", at.line))
+	}
 	switch {
 	case isCached && !r.isOn(c, "disable-cache"):
 	case at.tasks == unknownTasks:
 		r.job.note("Without muster, each of a node's tasks may pull the image by itself, but only one pull is counted; the real wait can be several times as long.")
 	case at.tasks > 1:
-		image := r.job.image(ref)
-		image.PullsPerNode = max(image.PullsPerNode, at.tasks)
+		r.job.image(ref).PullsPerNode = at.tasks
+	case isKnown: // this step has more nodes than the one that was counted
+		r.job.image(ref).PullsPerNode = 0
 	}
 }
 
@@ -71,6 +77,10 @@ func (r *scriptReader) apptainerStart(at place, c cmdline.Command) {
 	_, hasOverlay := c.Value("overlay")
 	if hasOverlay || slices.ContainsFunc(c.Args[:c.Image], func(arg string) bool { return strings.Contains(arg, "image-src=") }) {
 		r.job.note("Overlays and image files that are bound into a container are not counted.")
+	}
+	if scheme, _, _ := strings.Cut(arg, ":"); s.route == Converted && slices.Contains([]string{"docker-archive", "oci-archive", "oci"}, scheme) {
+		s.whole = true
+		r.job.note("Each node converts the archive to a SIF; only its reading and unpacking is counted.")
 	}
 	if r.isOn(c, "unsquash") {
 		s.whole = true

@@ -86,6 +86,7 @@ func (v *volcanoJob) addTo(j *Job) {
 // A leaderWorkerSet has groups of Size pods, one of which is the leader.
 type leaderWorkerSet struct {
 	Replicas *count
+	Startup  string `yaml:"startupPolicy"`
 	Group    struct {
 		Size   *count
 		Leader *struct{ Spec pod } `yaml:"leaderTemplate"`
@@ -95,6 +96,9 @@ type leaderWorkerSet struct {
 
 func (s *leaderWorkerSet) addTo(j *Job) {
 	groups := s.Replicas.or(1)
+	if s.Startup == "LeaderReady" {
+		j.note("With LeaderReady, the workers pull only once their leader is ready; the leader's earlier pull is not counted.")
+	}
 	cmp.Or(s.Group.Leader, &s.Group.Worker).Spec.add(j, groups)
 	s.Group.Worker.Spec.add(j, groups*max(0, s.Group.Size.or(1)-1))
 }
