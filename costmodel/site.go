@@ -135,13 +135,17 @@ func (s *Scenario) fitRegistry() []string {
 		return nil
 	}
 	rates := m.deliveries((*run).plain, s.Registry)
+	most := 1 // nodes that have pulled together
 	if len(rates) == 0 {
+		for _, l := range m.runsFrom(func(r *run) bool { return byMuster(r.Strategy) }, s.Registry) {
+			most = max(most, l.Hosts)
+		}
 		rates[1] = s.rateBehindMuster()
 		if rates[1] == 0 {
 			return []string{"The model's data do not show the registry's total rate, so it is assumed; give --origin-rate."}
 		}
 	}
-	most := slices.Max(slices.Collect(maps.Keys(rates)))
+	most = max(most, slices.Max(slices.Collect(maps.Keys(rates))))
 	seen, withHalf := highestRates(rates)
 	// A pull also unpacks, so the link is faster than what was seen. If it has no limit in sight, the rate may grow with the hosts.
 	rate := Range{seen / 1.25, seen, max(2*seen, min(assumed.High, 2*seen*float64(s.Hosts)/float64(most)))}

@@ -124,7 +124,10 @@ Flags override MUSTER_* environment variables, which override /etc/muster/agent.
 		Version:       version,
 		SilenceErrors: true,
 		SilenceUsage:  true,
-		PersistentPreRunE: func(cmd *cobra.Command, _ []string) error {
+		PersistentPreRunE: func(cmd *cobra.Command, args []string) error {
+			if err := checkOutputs(cmd, args); err != nil {
+				return err
+			}
 			return a.configure(cmd)
 		},
 	}

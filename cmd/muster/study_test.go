@@ -169,3 +169,25 @@ func TestStudyStartsLazily(t *testing.T) {
 	c.ok("mount", "--require-lazy", repo+":"+tag, mount)
 	c.ok("umount", mount)
 }
+
+func TestFitKeepsItsInputAndCountsItOnce(t *testing.T) {
+	dir := t.TempDir()
+	var events []costmodel.Event
+	for i := range 4 {
+		bytes := float64(i+1) * 1e8
+		events = append(events, costmodel.Event{
+			Run: strings.Repeat("r", i+1), Experiment: "site", InstanceType: "any", Strategy: "podman", Image: "a", Content: costmodel.ContentApp, TotalBytes: bytes, NewBytes: bytes,
+			ClusterNodes: 1, Node: "n1", Pull: bytes / 1e7,
+		})
+	}
+	monday, tuesday := filepath.Join(dir, "monday.csv"), filepath.Join(dir, "tuesday.csv")
+	for file, part := range map[string][]costmodel.Event{monday: events[:3], tuesday: events[1:]} {
+		if err := writeFile(file, func(w io.Writer) error { return costmodel.WriteEvents(w, part) }); err != nil {
+			t.Fatal(err)
+		}
+	}
+	oneLineError(t, "would overwrite the input", "estimate", "fit", monday, tuesday, "-o", monday)
+	if s := jsonOf[costmodel.Summary](t, "estimate", "fit", monday, tuesday, "-o", filepath.Join(dir, "model")); s.Events != 4 {
+		t.Errorf("%d events", s.Events)
+	}
+}

@@ -11,12 +11,22 @@ import (
 	"github.com/muster-hpc/muster/costmodel"
 )
 
-// ReadEvents reads and concatenates files of events.
+// ReadEvents reads and concatenates files of events. It skips those that an earlier file has too, as exports often overlap.
 func ReadEvents(files ...string) (all []costmodel.Event, err error) {
+	type pull struct {
+		run, strategy, image, node string
+		seconds                    float64
+	}
+	key := func(e costmodel.Event) pull { return pull{e.Run, e.Strategy, e.Image, e.Node, e.Pull} }
+	known := map[pull]bool{}
 	for _, file := range files {
 		events, err := input.Parse(file, costmodel.ReadEvents)
 		if err != nil {
 			return nil, err
+		}
+		events = slices.DeleteFunc(events, func(e costmodel.Event) bool { return known[key(e)] })
+		for _, e := range events {
+			known[key(e)] = true
 		}
 		all = append(all, events...)
 	}

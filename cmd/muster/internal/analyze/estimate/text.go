@@ -144,6 +144,8 @@ func (r *Result) advice() string {
 		return "muster helps only if the image has an index. If 'muster preflight IMAGE' finds none, run 'muster index push IMAGE'."
 	case indexHelps:
 		return "Start the job with muster. If 'muster preflight IMAGE' finds no index, first run 'muster index push IMAGE'."
+	case locationHelps && r.allIndexed():
+		return "Start the job with muster. If its index has a startup profile, the last row applies; otherwise push the index again after a typical run."
 	case locationHelps:
 		return "Start the job with muster. Set index.location, so that later starts on new nodes use the index and the profile of the first."
 	case first < 0.9*plain:

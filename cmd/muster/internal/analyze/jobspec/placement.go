@@ -183,8 +183,12 @@ func (r *scriptReader) step(at place, o options) place {
 
 // tasksPerNode returns the most tasks that a step's options, or else the job's, put on a node.
 func (r *scriptReader) tasksPerNode(step place, o options) int {
-	if o["ntasks"]+o["ntasks-per-node"] == "" {
+	byHardware := func(o options) string { return o["ntasks-per-gpu"] + o["ntasks-per-socket"] + o["ntasks-per-core"] }
+	if o["ntasks"]+o["ntasks-per-node"]+byHardware(o) == "" {
 		o, step.nodes = r.components[0], maxNodes
+	}
+	if o["ntasks"]+o["ntasks-per-node"] == "" && byHardware(o)+o["gpus-per-task"] != "" {
+		return unknownTasks
 	}
 	tasks, err := strconv.ParseUint(cmp.Or(o["ntasks"], o["ntasks-per-node"], "1"), 10, 24)
 	switch {
