@@ -113,6 +113,9 @@ func TestCauses(t *testing.T) {
 			r.StartWait = &control.StartWait{Spans: []control.Phase{{Start: second - r.State.Took, End: second}}}
 			r.Began, r.State.Took, r.Work.Busy = r.Began.Add(r.State.Took-second), second, 0.99
 		}},
+		{report.CauseUnknown, func(r *control.Record) {
+			r.State.Late = []control.LatePeer{{Host: "node0002", Why: "nothing for 4.0 s", Waited: 6 * second, AfterReady: true}}
+		}},
 		// What explains little is no reason.
 		{report.CauseUnknown, func(r *control.Record) { r.Work.Write = 3 * second }},
 	} {

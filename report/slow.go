@@ -63,6 +63,7 @@ func slowHosts(r *Report, by route) []Slow {
 	all := slices.DeleteFunc(r.done(), func(h Host) bool { return h.Took == 0 })
 	for i, h := range all { // a node that came early is not slow
 		all[i].Start, all[i].Took = h.Start+h.rendezvous, h.Took-h.rendezvous
+		all[i].Late = slices.DeleteFunc(slices.Clone(h.Late), func(l control.LatePeer) bool { return l.AfterReady })
 	}
 	if r.Asked == podsRunning { // a pod's time includes its init containers
 		for i := range all {

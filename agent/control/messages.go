@@ -158,6 +158,8 @@ type LatePeer struct {
 	Host   string        `json:"host"`
 	Why    string        `json:"why"`
 	Waited time.Duration `json:"waited"`
+	// AfterReady says that the node was already as ready as asked, so at most reads have waited.
+	AfterReady bool `json:"afterReady,omitempty"`
 }
 
 // Sources counts bytes, and the requests they took, by where they came from.

@@ -43,7 +43,7 @@ type payer struct {
 }
 
 func payerOf(q resolve.Request) payer {
-	return payer{job: q.Within, nobody: q.NoMount && q.StagedOn != "" && q.Within == "" && hasDefaultName(q)}
+	return payer{job: q.Within, nobody: q.NoMount && q.StagedOn != "" && q.Within == ""}
 }
 
 // waitingOf returns where a request's waits count. Those that delay no job stay out of the node's metric, and share no time with jobs.

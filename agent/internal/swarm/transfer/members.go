@@ -106,7 +106,7 @@ func (m *members) exclude(node int, why string, waited time.Duration) bool {
 	m.log.Warn("excluding a peer for the rest of the job", "host", name, "why", why, "waited", waited)
 	m.node.Log.Excluded.Inc()
 	m.Progress.Update(func(st *control.HostState) {
-		st.Late = append(st.Late, control.LatePeer{Host: name, Why: why, Waited: waited})
+		st.Late = append(st.Late, control.LatePeer{Host: name, Why: why, Waited: waited, AfterReady: st.Done()})
 	})
 	return true
 }
