@@ -189,7 +189,7 @@ func (p *predictor) seconds(image piece, nodes int) float64 {
 // extrapolation says where images lie beyond the data.
 func (p *predictor) extrapolation(what string, images []piece) (notes []string) {
 	if slices.ContainsFunc(images, func(i piece) bool { return i.hosts > p.nodes }) {
-		notes = append(notes, fmt.Sprintf("Extrapolated: the data on %s ends at %d nodes.", what, p.nodes))
+		notes = append(notes, fmt.Sprintf("Extrapolated: the data on %s ends at %s.", what, countNodes(p.nodes)))
 	}
 	fewest := p.nodes
 	for _, s := range p.setups {
@@ -203,4 +203,11 @@ func (p *predictor) extrapolation(what string, images []piece) (notes []string) 
 			what, p.sizes.low/1e9, p.sizes.high/1e9))
 	}
 	return notes
+}
+
+func countNodes(n int) string {
+	if n == 1 {
+		return "1 node"
+	}
+	return fmt.Sprintf("%d nodes", n)
 }

@@ -181,23 +181,36 @@ func (r *scriptReader) step(at place, o options) place {
 	return at
 }
 
-// tasksPerNode returns the most tasks that a step's options, or else the job's, put on a node.
+// tasksPerNode returns the most tasks that a step's options, or else those of its job or component, put on a node.
 func (r *scriptReader) tasksPerNode(step place, o options) int {
-	byHardware := func(o options) string { return o["ntasks-per-gpu"] + o["ntasks-per-socket"] + o["ntasks-per-core"] }
-	if o["ntasks"]+o["ntasks-per-node"]+byHardware(o) == "" {
+	group, err := strconv.Atoi(o["het-group"])
+	switch namesOneGroup := err == nil && group >= 0 && group < len(r.components); {
+	case o.setsTasks():
+	case namesOneGroup:
+		o = r.components[group]
+		nodes, _ := o.nodes()
+		step.nodes = cmp.Or(nodes, step.nodes)
+	case len(r.components) > 1 && slices.ContainsFunc(r.components, options.setsTasks):
+		return unknownTasks
+	default:
 		o, step.nodes = r.components[0], maxNodes
 	}
-	if o["ntasks"]+o["ntasks-per-node"] == "" && byHardware(o)+o["gpus-per-task"] != "" {
-		return unknownTasks
-	}
-	tasks, err := strconv.ParseUint(cmp.Or(o["ntasks"], o["ntasks-per-node"], "1"), 10, 24)
+	count := cmp.Or(o["ntasks"], o["ntasks-per-node"])
+	tasks, err := strconv.ParseUint(count, 10, 24)
 	switch {
+	case !o.setsTasks() && o["gpus-per-task"] == "":
+		return 1
 	case err != nil:
 		return unknownTasks
 	case o["ntasks"] == "":
 		return int(tasks)
 	}
 	return r.divideAmongNodes(int(tasks), step.nodes)
+}
+
+// setsTasks reports whether options determine a number of tasks, perhaps by the nodes' hardware.
+func (o options) setsTasks() bool {
+	return o["ntasks"]+o["ntasks-per-node"]+o["ntasks-per-gpu"]+o["ntasks-per-socket"]+o["ntasks-per-core"] != ""
 }
 
 // divideAmongNodes returns the share of some tasks that each node of a step runs, rounded up.

@@ -41,6 +41,8 @@ var routeExamples = []struct{ script, want, note string }{
 	{"for n in 2 8; do srun -N$n apptainer run docker://a; done", "a 0", "the image of an earlier step"},
 	{"skopeo copy docker://a docker-archive:a.tar\nsrun apptainer run docker-archive:a.tar", "a 0 converted whole", "converts the archive"},
 	{"#SBATCH --ntasks-per-gpu=1 --gpus-per-node=8\nsrun apptainer run docker://a", "a 0", "each of a node's tasks"},
+	{"#SBATCH hetjob\n#SBATCH -N2 --ntasks-per-node=3\nsrun --het-group=1 apptainer run docker://a", "a 2 ×3", "every node pulls"},
+	{"#SBATCH hetjob\n#SBATCH -N2 -n6\nsrun --het-group=0,1 apptainer run docker://a", "a 0", "each of a node's tasks"},
 	{"srun -N1 -n4 apptainer run docker://a", "a 1 converted ×4", ""},
 	{"mpirun -np 16 --map-by node apptainer run docker://a", "a 0 ×2", "every node pulls"},
 	{"mpirun -np 16 apptainer run docker://a", "a 0", "each of a node's tasks"},

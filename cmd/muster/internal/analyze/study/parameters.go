@@ -3,6 +3,7 @@ package study
 import (
 	"bytes"
 	"fmt"
+	"path"
 	"strings"
 
 	"github.com/spf13/viper"
@@ -56,6 +57,9 @@ func readParameters(file string) (p parameters, err error) {
 	}
 	if p.URI = strings.TrimSpace(p.URI); p.URI == "" {
 		return p, invalid(file, "no uri: the repository that the images are pushed to, such as registry.example.org/study")
+	}
+	if strings.ContainsAny(path.Base(p.URI), ":@") {
+		return p, invalid(file, "uri is %.80q: give a repository without a tag, such as registry.example.org/study", p.URI)
 	}
 	if p.Iterations < 1 || p.Iterations > 1000 {
 		return p, invalid(file, "iterations is %d; accepted are 1 to 1000", p.Iterations)
