@@ -352,7 +352,7 @@ func (e explainer) resolving(seconds float64) Delay {
 	case smallLayers >= enough*seconds:
 		return Delay{
 			Phase: phaseIndex, Kind: CauseOrigin, Remedy: e.slowOriginRemedy(),
-			Cause: "the registry was slow to send the small layers that are needed to mount the image",
+			Cause: "the registry was slow to send the small layers that are needed to mount the image" + e.aboutOrigin(),
 		}
 	}
 	cause := "the registry was slow to resolve the image"

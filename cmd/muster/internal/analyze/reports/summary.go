@@ -152,7 +152,7 @@ func summarize(all []*report.Report, everyReport bool) (summaries []summary) {
 		case len(members) > 1:
 			failed := slices.DeleteFunc(slices.Clone(members), func(m group) bool { return !m.hasFailed() })
 			median := (members[(len(members)-1)/2].longestWait() + members[len(members)/2].longestWait()) / 2
-			s.Total = fmt.Sprintf("Job %s waited %s in %d members, of which %d failed. The median member waited %s.",
+			s.Total = fmt.Sprintf("Job %s waited %s in %d members, of which %d failed to get the image. The median member waited %s.",
 				jobOf(g[0]), g.waiting(), len(members), len(failed), units.ExactSeconds(median))
 			for _, m := range members[:min(len(members), shownMembers)] {
 				s.Slowest = append(s.Slowest, m.describeMember())
