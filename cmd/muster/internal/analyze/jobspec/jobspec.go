@@ -10,6 +10,7 @@
 package jobspec
 
 import (
+	"bytes"
 	"cmp"
 	"errors"
 	"fmt"
@@ -282,6 +283,9 @@ func IsFile(arg string) bool {
 	text, err := input.ReadText(arg)
 	if err != nil || isPath {
 		return err == nil // an image file is binary
+	}
+	if bytes.Contains(text, []byte("\n#SBATCH")) {
+		return true
 	}
 	j, err := parse(string(text), getenv) // the file may merely share its name with an image
 	return err == nil && (len(j.Images) > 0 || j.Nodes > 1)

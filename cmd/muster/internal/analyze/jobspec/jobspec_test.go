@@ -147,12 +147,12 @@ func TestParse(t *testing.T) {
 
 func TestIsFile(t *testing.T) {
 	t.Chdir(t.TempDir())
-	for name, text := range map[string]string{"job": examples[0].text, "debian": "notes", "a.sif": "#!/usr/bin/env run-singularity\n\x00"} {
+	for name, text := range map[string]string{"job": examples[0].text, "run.sub": "#!/bin/sh\n#SBATCH --exclusive\nsrun --container-image=$CONT x", "debian": "notes", "a.sif": "#!/usr/bin/env run-singularity\n\x00"} {
 		if err := os.WriteFile(name, []byte(text), 0o600); err != nil {
 			t.Fatal(err)
 		}
 	}
-	for arg, want := range map[string]bool{"job": true, "typo.sbatch": true, "debian": false, "./a.sif": false, "org/acme.sh": false} {
+	for arg, want := range map[string]bool{"job": true, "run.sub": true, "typo.sbatch": true, "debian": false, "./a.sif": false, "org/acme.sh": false} {
 		if IsFile(arg) != want {
 			t.Errorf("IsFile(%q) is not %v", arg, want)
 		}
