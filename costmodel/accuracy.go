@@ -35,7 +35,7 @@ func (m *Model) printed(r *run) figures {
 	s.fitRegistry()
 	s.fitLink()
 	images[0].largest = r.New / max(1, r.Layers)
-	if m.staged(r) {
+	if m.staged(r) && !r.isLazy() {
 		return s.evaluate(StrategyFirst, images, s.middle())
 	}
 	return s.evaluate(StrategyIndexed, images, s.middle())

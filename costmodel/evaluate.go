@@ -74,8 +74,8 @@ func (m *Model) evaluate(events []Event, e *errorsOf) error {
 	for i := range runs {
 		before := runs[i].before()
 		pull := m.predictPull(&before)
-		lacksFormula := byMuster(before.Strategy) && before.New > 0 &&
-			!slices.ContainsFunc(m.Runs, func(l learned) bool { return l.Strategy == before.Strategy })
+		isAlike := func(l learned) bool { return l.Strategy == before.Strategy && l.isLazy() == before.isLazy() }
+		lacksFormula := byMuster(before.Strategy) && before.New > 0 && !slices.ContainsFunc(m.Runs, isAlike)
 		if before.plain() || lacksFormula {
 			pull = math.Log(m.printed(&before).median)
 		}

@@ -99,7 +99,12 @@ func (p Parameters) setMuster(m *Model) {
 		p.set(ParamWarm, "s", m.Warm, Fitted, "time to mount a cached image: "+source)
 	}
 	var mounts []float64
-	for _, strategy := range []string{"muster-mounted", lazyStart} {
+	strategies := []string{"muster-mounted"}
+	// Unlike a job's nodes, those of a study's lazy start each read from the registry.
+	if !slices.ContainsFunc(m.Runs, func(l learned) bool { return l.Strategy == lazyStart && l.Hosts > 1 }) {
+		strategies = append(strategies, lazyStart)
+	}
+	for _, strategy := range strategies {
 		if f, ok := m.Mount[strategy+"|"+ContentApp]; ok {
 			mounts = append(mounts, f.Fixed)
 		}

@@ -164,7 +164,7 @@ func (s *Scenario) fitRegistry() []string {
 	}
 	s.Parameters.set(ParamOrigin, "B/s", rate, Fitted, "total rate of the registry: fitted on "+m.Source)
 	notes := []string{fmt.Sprintf("The registry delivered %.1f MB/s in the model's data; %s. All rows assume %.1f MB/s (--origin-rate).",
-		seen/1e6, verdict, rate.Mid/1e6)}
+		max(seen, proven)/1e6, verdict, rate.Mid/1e6)}
 	if proven == 0 && withHalf < saturation*seen && len(m.runsFrom((*run).plain, s.Registry)) > 0 {
 		notes = append(notes, "If unpacking limited those pulls, muster is faster than its ranges say; "+
 			"add a study with skopeo-umoci or muster-complete, which time the download alone.")

@@ -380,3 +380,15 @@ func TestMustersRunsAreScoredAgainstMustersRow(t *testing.T) {
 		t.Errorf("%+v, %v", scores, err)
 	}
 }
+
+// Three nodes of a study each take 3 s for their own reads.
+func TestUnsharedLazyStartsAreNoMountTime(t *testing.T) {
+	lazy := timedRuns(lazyStart, 3, 1, "")
+	for i := range lazy {
+		lazy[i].Pull = 3
+	}
+	e := estimateFrom(t, 3, Use{}, lazy, timedRuns("podman", 1, 10e6, ""), timedRuns("podman", 3, 10e6/3, ""))
+	if got := e.Outcome(StrategyLater).Median; got.Mid > 2 {
+		t.Errorf("a start that needs a part of 40 MB at 10 MB/s takes %+v", got)
+	}
+}

@@ -113,12 +113,20 @@ func askedSize(e costmodel.Event) float64 {
 	return float64(bytes)
 }
 
-// strategyChart is how long each strategy took over all images.
+// strategyChart is how long each strategy took for the largest size that has the most strategies.
 func strategyChart(events []costmodel.Event) figure {
-	times := map[string][]float64{}
+	bySize := map[float64]map[string][]float64{}
 	for _, e := range events {
-		times[e.Strategy] = append(times[e.Strategy], e.Pull)
+		size := askedSize(e)
+		if bySize[size] == nil {
+			bySize[size] = map[string][]float64{}
+		}
+		bySize[size][e.Strategy] = append(bySize[size][e.Strategy], e.Pull)
 	}
+	size := slices.MaxFunc(slices.Collect(maps.Keys(bySize)), func(a, b float64) int {
+		return cmp.Or(cmp.Compare(len(bySize[a]), len(bySize[b])), cmp.Compare(a, b))
+	})
+	times := bySize[size]
 	var bars []chart.Bar
 	for _, name := range slices.Sorted(maps.Keys(times)) {
 		t := times[name]
@@ -126,7 +134,7 @@ func strategyChart(events []costmodel.Event) figure {
 		bars = append(bars, chart.Bar{Label: name, Value: mid, Further: last, Text: units.ExactSeconds(mid) + ", slowest " + units.ExactSeconds(last), Hint: fmt.Sprintf("%d pulls", len(t))})
 	}
 	slices.SortStableFunc(bars, func(a, b chart.Bar) int { return cmp.Compare(a.Value, b.Value) })
-	title := fmt.Sprintf("%s was fastest, with a median of %s", bars[0].Label, units.ExactSeconds(bars[0].Value))
+	title := fmt.Sprintf("%s was fastest, with a median of %s for %s", bars[0].Label, units.ExactSeconds(bars[0].Value), units.Bytes(size))
 	return figure{title, chart.Bars(bars, 0, chart.Ticks("", " s", 1))}
 }
 
