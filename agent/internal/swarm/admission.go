@@ -57,6 +57,7 @@ type jobFacts struct {
 	owner       jobOwner
 	mounted     bool
 	onlyFetches bool          // a user has staged it with --no-mount
+	isAwaited   bool          // it is not yet as ready as asked
 	ready       control.Ready // what the cache has now; set in stateStaged
 	try         string        // see resolve.Request.Try
 	// needsCredentials says that the image could not be resolved, and that no request of its user has arrived yet.
@@ -69,7 +70,8 @@ func (j *Job) facts() jobFacts {
 		return jobFacts{}
 	}
 	f := jobFacts{state: j.state(), owner: j.request.getOwner(), mounted: j.inUse(), try: j.Request().Try}
-	f.onlyFetches = j.Request().NoMount && j.Request().StagedOn != ""
+	q := j.Request()
+	f.onlyFetches, f.isAwaited = j.Claimed() && q.NoMount && !q.Here && !q.Leased && q.Job != resolve.ContainerdJob, !j.Progress.Done()
 	f.needsCredentials = !j.Claimed() && j.resolution.GaveUp()
 	if f.state == stateStaged {
 		f.ready = j.currentState().Ready
@@ -96,11 +98,13 @@ const (
 	admitNew     admission = iota // start a job, in place of the one with this ID if there is one
 	admitMerge                    // the job takes over the request's readiness, owner and credentials
 	admitObserve                  // the request only gets the job's result
+	admitLater                    // the request must wait for the job, which it would replace
 )
 
 // admit decides on a request, given the job that has its ID.
 func admit(job jobFacts, q resolve.Request, from string) admission {
 	hasFailed := job.state == stateFailing || job.state == stateFailed
+	lacksMount := job.onlyFetches && !q.NoMount && !q.Announced && !hasFailed
 	isSameCall := q.Try != "" && q.Try == job.try
 	switch {
 	case job.state == stateAbsent:
@@ -114,7 +118,9 @@ func admit(job jobFacts, q resolve.Request, from string) admission {
 		return admitNew
 	case job.state == stateFailing, job.state == stateFailed && isSameCall:
 		return admitObserve
-	case job.onlyFetches && !q.NoMount && !q.Announced:
+	case lacksMount && job.isAwaited:
+		return admitLater
+	case lacksMount:
 		return admitNew
 	case job.state == stateStaging, job.state == stateStaged && progress.Satisfies(job.ready, q.Ready):
 		return admitMerge

@@ -21,6 +21,7 @@ func TestAdmit(t *testing.T) {
 		"after staging":                 {jobFacts{state: stateStaged, ready: control.Complete}, complete, "", admitMerge},
 		"after data was lost":           {jobFacts{state: stateStaged, ready: control.Mounted}, complete, "", admitNew},
 		"a mount after --no-mount":      {jobFacts{state: stateStaged, ready: control.Complete, onlyFetches: true}, complete, "", admitNew},
+		"a mount during --no-mount":     {jobFacts{state: stateStaging, onlyFetches: true, isAwaited: true}, complete, "", admitLater},
 		"--no-mount again":              {jobFacts{state: stateStaging, onlyFetches: true}, resolve.Request{NoMount: true}, "", admitMerge},
 		"a late announcement":           {jobFacts{state: stateFailed, mounted: true}, announced, "", admitObserve},
 		"an outside seed":               {jobFacts{state: stateFailed, owner: ownedByOutside}, complete, "peer", admitObserve},

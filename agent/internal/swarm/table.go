@@ -147,6 +147,8 @@ func (sw *Swarm) enter(q resolve.Request, from string) (*Job, error) {
 	switch admit(facts, q, from) {
 	case admitObserve:
 		return old, nil
+	case admitLater:
+		return nil, control.Errorf(control.CodeUsage, "job %s is still being staged with --no-mount; wait for that, or give another --job", q.Job)
 	case admitMerge:
 		isAnotherJob := q.Within != "" && !slices.Contains(old.request.askingJobs(), q.Within)
 		old.request.merge(q, old.Progress)
@@ -179,6 +181,8 @@ func (sw *Swarm) enter(q resolve.Request, from string) (*Job, error) {
 			j.Consumer.Inherit(old.Consumer)
 			j.request.setSecret(old.Request().Secret)
 			j.RenewSecret(q)
+		} else if facts.onlyFetches && !q.NoMount && !old.failed() && old.Plan() != nil { // a job keeps its version
+			j.resume(old.Checkpoint())
 		}
 		sw.discard(old)
 	}
