@@ -148,12 +148,15 @@ func (p *predictor) includesConversion(image piece) bool {
 	return p != nil && p.setupsFor(image)[0].Strategy == apptainerPull
 }
 
-// averaged returns a note if a site's plain pulls are predicted from several strategies.
+// averaged returns a note if a site's plain pulls are predicted from several strategies, or from an unsuitable one.
 func (p *predictor) averaged(images []piece) []string {
 	for _, image := range images {
 		strategies := map[string]bool{}
 		for _, s := range p.setupsFor(image) {
 			strategies[s.Strategy] = true
+		}
+		if strategies[apptainerPull] && !image.use.converts() {
+			return []string{"The model's plain pulls are Apptainer's, which include a conversion that other runtimes do not need."}
 		}
 		if len(strategies) > 1 && p.model != Study() {
 			return []string{fmt.Sprintf("Plain pulls are an average of %.200s; for one of them, fit a model on its rows alone.",

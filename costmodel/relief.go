@@ -65,6 +65,9 @@ func (s *Scenario) relieve(images []piece, plain *predictor) (notes []string) {
 		if b.limitsFewest {
 			p.unlimited = min(p.unlimited, builtIn.seconds(*p, 1))
 		}
+		if p.pullConverts { // no registry shortens the conversion
+			p.unlimited = min(p.pull, p.unlimited+v.compress(piece{bytes: p.bytes}))
+		}
 		share := share * min(1, float64(p.pullers())/float64(b.fewest))
 		p.pull, p.smallPull = max(share*p.pull, p.unlimited), max(share*p.smallPull, p.unlimited)
 	}

@@ -12,7 +12,7 @@ func (e explainer) bottleneck(seconds float64) (_ Delay, found bool) {
 	writer := slices.MaxFunc(e.run, func(a, b *visit) int { return cmp.Compare(a.Work.Write, b.Work.Write) })
 	behindLink := slowLink(e.r.Hosts, seconds)
 	fetcher, isFetcherSlow := slowSoleFetcher(e.r.Hosts, seconds)
-	allLinks, sender := areLinksSlow(e.r.Hosts, seconds), slowSender(e.r.Hosts, seconds)
+	allLinks, sender := areLinksSlow(e.r.Hosts, seconds), slowSender(untilReady(e.r.Hosts), seconds)
 	switch paused := pausedAgent(e.r.Hosts, seconds); {
 	case paused != "":
 		return pausedAgentDelay(paused), true

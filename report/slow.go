@@ -57,13 +57,21 @@ func (m medians) exceededBy(h Host) bool {
 	return m.took > 0 && h.Took > SlowAbove*m.took && h.Took-m.took >= slowLeast && h.end()-m.end >= slowLeast/2
 }
 
+// untilReady returns hosts without the failovers that came too late to delay their start.
+func untilReady(hosts []Host) []Host {
+	hosts = slices.Clone(hosts)
+	for i, h := range hosts {
+		hosts[i].Late = slices.DeleteFunc(slices.Clone(h.Late), func(l control.LatePeer) bool { return l.AfterReady })
+	}
+	return hosts
+}
+
 // slowHosts finds slow hosts and what stands out of their work.
 func slowHosts(r *Report, by route) []Slow {
 	// A node that has run no task did not wait, and would make the others look slow.
-	all := slices.DeleteFunc(r.done(), func(h Host) bool { return h.Took == 0 })
+	all := slices.DeleteFunc(untilReady(r.done()), func(h Host) bool { return h.Took == 0 })
 	for i, h := range all { // a node that came early is not slow
 		all[i].Start, all[i].Took = h.Start+h.rendezvous, h.Took-h.rendezvous
-		all[i].Late = slices.DeleteFunc(slices.Clone(h.Late), func(l control.LatePeer) bool { return l.AfterReady })
 	}
 	if r.Asked == podsRunning { // a pod's time includes its init containers
 		for i := range all {

@@ -62,10 +62,13 @@ func (r *scriptReader) countPullsOfTasks(at place, c cmdline.Command) {
 	case isCached && !r.isOn(c, "disable-cache"):
 	case at.tasks == unknownTasks:
 		r.job.note("Without muster, each of a node's tasks may pull the image by itself, but only one pull is counted; the real wait can be several times as long.")
-	case at.tasks > 1:
-		r.job.image(ref).PullsPerNode = at.tasks
-	case isKnown: // this step has more nodes than the one that was counted
+	case followsSmallerStep && at.tasks <= 1: // only the step on most nodes is priced
 		r.job.image(ref).PullsPerNode = 0
+	case followsSmallerStep:
+		r.job.image(ref).PullsPerNode = at.tasks
+	case at.tasks > 1:
+		image := r.job.image(ref)
+		image.PullsPerNode = max(image.PullsPerNode, at.tasks)
 	}
 }
 

@@ -185,7 +185,7 @@ func (r *scriptReader) step(at place, o options) place {
 func (r *scriptReader) tasksPerNode(step place, o options) int {
 	group, err := strconv.Atoi(o["het-group"])
 	switch namesOneGroup := err == nil && group >= 0 && group < len(r.components); {
-	case o.setsTasks():
+	case o["ntasks"]+o["ntasks-per-node"]+o["ntasks-per-gpu"] != "":
 	case namesOneGroup:
 		o = r.components[group]
 		nodes, _ := o.nodes()

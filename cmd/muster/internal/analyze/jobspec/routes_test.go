@@ -43,6 +43,8 @@ var routeExamples = []struct{ script, want, note string }{
 	{"#SBATCH --ntasks-per-gpu=1 --gpus-per-node=8\nsrun apptainer run docker://a", "a 0", "each of a node's tasks"},
 	{"#SBATCH hetjob\n#SBATCH -N2 --ntasks-per-node=3\nsrun --het-group=1 apptainer run docker://a", "a 2 ×3", "every node pulls"},
 	{"#SBATCH hetjob\n#SBATCH -N2 -n6\nsrun --het-group=0,1 apptainer run docker://a", "a 0", "each of a node's tasks"},
+	{"#SBATCH --ntasks-per-node=4\nsrun --ntasks-per-core=1 apptainer run docker://a", "a 0 ×4", "every node pulls"},
+	{"srun -N2 -n64 apptainer run docker://a &\nsrun -N6 -n6 apptainer run docker://a &", "a 0 ×32", "every node pulls"},
 	{"srun -N1 -n4 apptainer run docker://a", "a 1 converted ×4", ""},
 	{"mpirun -np 16 --map-by node apptainer run docker://a", "a 0 ×2", "every node pulls"},
 	{"mpirun -np 16 apptainer run docker://a", "a 0", "each of a node's tasks"},
