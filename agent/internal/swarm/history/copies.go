@@ -73,3 +73,12 @@ func (h *History) copiesOf(node string, q query, sent []control.Record) (records
 	}
 	return records
 }
+
+// hasCopiesOf reports whether a node has sent any record.
+func (h *History) hasCopiesOf(node string) bool {
+	tag := nodeTag(node)
+	for range h.copies.read(func(name string) bool { return strings.Contains(name, tag) }) {
+		return true
+	}
+	return false
+}
