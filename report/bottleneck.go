@@ -45,7 +45,7 @@ func (e explainer) aboutOrigin() string {
 	switch {
 	case down >= slowStart:
 		return fmt.Sprintf("; its data stopped for %.0f s", down)
-	case len(e.run) == 1 || e.r.Bytes.Peer == 0: // no rate between nodes shows that their links are fast
+	case len(e.run) == 1 || e.r.Bytes.Peer == 0 || hasNoPeerData(e.r.Bytes): // no rate between nodes shows that their links are fast
 		return ", unless a node's link was slow"
 	}
 	return ""

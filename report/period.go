@@ -109,9 +109,9 @@ func (c *Collector) Add(h control.HostRecords) {
 	}
 }
 
-// isCold reports whether the node lacked part of the image when the job asked for it.
+// isCold reports whether the node lacked more than 1 % of the image when the job asked for it.
 func (v *visit) isCold() bool {
-	return v.State.Bytes.Store+measured(v.Record).Prefetched < v.State.Total
+	return v.State.Total-v.State.Bytes.Store-measured(v.Record).Prefetched > v.State.Total/100
 }
 
 // markCold marks the visits that lacked part of their image, or waited for it together with such a visit on their node. These find in the

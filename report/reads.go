@@ -97,13 +97,18 @@ func (e explainer) readSource() string {
 		return sourceUnknown
 	case r.SeedBytes > 0: // their own waits are unknown
 		return sourceSeeds
-	case r.Bytes.Peer > 0:
+	case hasNoPeerData(longest.Bytes) && e.most((*visit).originWaitOfReads) >= enough*r.Reads.Seconds: // the other nodes have left
+		return originOf(r.Image)
+	case r.Bytes.Peer > 0 && !hasNoPeerData(longest.Bytes):
 		return sourcePeers
 	case r.Bytes.Store >= r.Size && r.Size > 0 && !slices.ContainsFunc(e.witnesses(), (*visit).readDuringDownload):
 		return sourceAgent
 	}
 	return sourceUnknown
 }
+
+// hasNoPeerData reports whether nearly all that was received came from the origin. Peers may still have sent an index.
+func hasNoPeerData(b Sources) bool { return b.Peer < b.Origin/10 }
 
 // mostFetchersFinishedEarly reports whether half of the nodes with a full share of the download got it while reads had hardly waited.
 func (e explainer) mostFetchersFinishedEarly() bool {

@@ -164,3 +164,19 @@ func TestRenewedLeaseIsNotCalledAPrefetch(t *testing.T) {
 		}
 	}
 }
+
+// One rank reads 12 MB from the registry for 10 s, after the others have sent it an index and ended.
+func TestPeersThatSentNoDataAreNotBlamed(t *testing.T) {
+	stage, hosts := stageOf(3)
+	for i := range hosts {
+		c := &hosts[i].Records[0]
+		c.State.Took, c.State.Phases, c.Work = second, nil, control.Work{}
+		c.Waits, c.State.Bytes = control.Waits{Origin: time.Millisecond}, control.Sources{Origin: 1e5, Peer: 7e3}
+	}
+	reader := &hosts[1].Records[0]
+	reader.Waits, reader.State.Bytes.Origin = control.Waits{Reads: 10 * second, Origin: 10 * second}, 12e6
+	r, err := report.Of(stage, hosts, 0)
+	if err != nil || r.Reads.Source != "registry" || !strings.Contains(r.Delays[0].Cause, "unless a node's link") {
+		t.Errorf("%+v, %v", r, err)
+	}
+}

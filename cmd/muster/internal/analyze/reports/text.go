@@ -256,7 +256,7 @@ func printProblems(w io.Writer, r *report.Report) {
 	var lines []string
 	for _, h := range r.Hosts {
 		if h.Error != "" {
-			lines = append(lines, h.Host+": "+h.Error)
+			lines = append(lines, h.Host+": "+strings.ReplaceAll(h.Error, "\n", "; "))
 		}
 	}
 	printSome(w, lines)
