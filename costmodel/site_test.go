@@ -392,3 +392,11 @@ func TestUnsharedLazyStartsAreNoMountTime(t *testing.T) {
 		t.Errorf("a start that needs a part of 40 MB at 10 MB/s takes %+v", got)
 	}
 }
+
+// Three nodes took 8 s for 40 MB. One may take as long, or a third.
+func TestOneNodeCountLeavesFewerNodesOpen(t *testing.T) {
+	e := estimateFrom(t, 1, Use{}, timedRuns("podman", 3, 5e6, ""))
+	if got := e.Outcome(StrategyRegistry).Median; got.Low > 2.7 || got.High < 7.9 {
+		t.Errorf("%+v", got)
+	}
+}

@@ -48,7 +48,7 @@ var preparations = map[string]string{
 	"prestaged":     "a first pull before the job",
 	StrategyAgain:   "one earlier job on these hosts",
 	StrategyIndexed: "'muster index push' for each image",
-	StrategyKnown:   "one earlier job on any hosts",
+	StrategyKnown:   "one earlier job on two or more hosts, or on any if the image has an index",
 	StrategyLater:   "one earlier job, and the setting index.location",
 }
 
@@ -235,6 +235,9 @@ func (s *Scenario) predict(images []piece) (notes []string) {
 		if !isNamed && !isMeasured && s.Registry != "" {
 			notes = append(notes, fmt.Sprintf("Extrapolated: there is no data on %s; plain pulls are those of other registries.", s.Registry))
 		}
+	}
+	if s.Hosts == 1 && len(pulled(images)) > 0 {
+		notes = append(notes, "Without a published index, an image is known to the cluster only once two nodes have pulled it.")
 	}
 	switch {
 	case staged != nil:
