@@ -59,8 +59,11 @@ func (r *Resolver) DecodeImage(b []byte, q Request, p *Plan) (img origin.Image, 
 	image.Keep(r.Image.Store, img, q.Platform)
 	r.Catalog.Add(img, q.Platform, p.Spec.Blobs[0].BlobRef)
 	// Only a lookup renews an entry. Otherwise a series of jobs would never find an index that has been pushed meanwhile.
-	if n := p.LargestUnindexed(); n >= 0 && !r.unindexed.Has(pinned(img)) {
+	switch n, isKnown := p.LargestUnindexed(), r.unindexed.Has(pinned(img)); {
+	case n >= 0 && !isKnown:
 		r.unindexed.Put(pinned(img), missingIndex{time.Now(), p.Spec.Blobs[n].Digest}, memo.Forever)
+	case n < 0 && isKnown: // another resolver may have found one
+		r.unindexed.Put(pinned(img), missingIndex{}, 0)
 	}
 	return img, nil
 }
