@@ -15,7 +15,7 @@ const (
 	phaseIndex    = "index"
 	phaseChecks   = "checks" // between the index and the mount
 	phaseMount    = control.PartMount
-	phaseDownload = "download"
+	phaseDownload = control.PartDownload
 	phaseRead     = "read" // after the mount
 )
 

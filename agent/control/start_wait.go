@@ -53,6 +53,9 @@ const PartMount = "mount"
 // PartPull is the time in which a command of the job downloaded the image and converted it to a file.
 const PartPull = "pull"
 
+// PartDownload is the time in which a start was downloading its image.
+const PartDownload = "download"
+
 // PartOtherTask is the time in which a command waited for another task to download or convert the image.
 const PartOtherTask = "other task"
 

@@ -140,6 +140,7 @@ func (p Opener) openWhole(ctx context.Context, name string, ref origin.Reference
 		if leave != nil {
 			leave()
 		} else if recordsItself {
+			record.record.State.Over = ctx.Err() != nil
 			record.failed(err)
 		}
 		return nil, nil, err

@@ -218,7 +218,14 @@ func (s *soloRecord) failed(err error) {
 	if origin.Unavailable(err) {
 		state.Code, w.Resolving = control.CodeUnreachable, state.Took
 	}
-	s.endStart(w, "")
+	if state.Over { // its error only says where it was cancelled
+		state.Error = "it was cancelled before the image was ready"
+	}
+	part := ""
+	if state.Over && s.fetching.Elapsed() > (state.Took-s.aloneFrom)/2 {
+		part = control.PartDownload
+	}
+	s.endStart(w, part)
 }
 
 // endStart completes the record. part names the last span; if it is empty, reports divide that span into the phases of a start.

@@ -1,13 +1,17 @@
 package open
 
 import (
+	"context"
 	"math"
 	"os"
+	"strings"
 	"testing"
 	"testing/synctest"
 	"time"
 
 	"github.com/muster-hpc/muster/agent/control"
+	"github.com/muster-hpc/muster/agent/fetch"
+	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
 	"github.com/muster-hpc/muster/cmd/muster/internal/open/jobswarm"
@@ -59,4 +63,26 @@ func TestLastAttemptOfAParallelLaunchCounts(t *testing.T) {
 			}
 		})
 	}
+}
+
+// The user cancels a job after 7 s of a slow download.
+func TestCancelledDownloadIsNoFailure(t *testing.T) {
+	t.Setenv("HOME", t.TempDir())
+	t.Setenv("XDG_STATE_HOME", t.TempDir())
+	synctest.Test(t, func(t *testing.T) {
+		var o image.Options
+		s := newSoloRecord(launch.Launch{Job: "slurm-7", Self: "n1"}, "127.0.0.1:1/app:1")
+		s.observe(&o, nil)
+		o.OnFetch(fetch.Event{Kind: fetch.Started})
+		time.Sleep(7 * time.Second)
+		s.record.State.Over = true
+		s.failed(context.Canceled)
+		var r *report.Report
+		err := jobswarm.History{}.Records(t.Context(), control.RecordsRequest{Job: "slurm-7"}, func(e control.RecordsEvent) {
+			r, _ = report.Of(e.Stages[0], e.Hosts, 0)
+		})
+		if err != nil || r.Waiting != 7 || len(r.Delays) != 1 || !strings.Contains(r.Delays[0].Cause, "registry was the bottleneck") {
+			t.Errorf("%+v, %v", r, err)
+		}
+	})
 }
