@@ -160,7 +160,9 @@ func (r *Report) addUnasked(others []*visit) {
 
 // noteIncompleteRuns says so if a node has no record of an earlier run, such as one that was requeued for that node's agent.
 func (r *Report) noteIncompleteRuns(runs [][]*visit) {
-	isIncomplete := func(run []*visit) bool { return len(run) < run[0].Nodes && run[0].asked && !run[0].WaitOnly && !run[0].Agentless }
+	isIncomplete := func(run []*visit) bool {
+		return len(run) < run[0].Nodes && run[0].asked && !run[0].WaitOnly && !run[0].Agentless
+	}
 	if slices.ContainsFunc(runs[:len(runs)-1], isIncomplete) {
 		r.Notes = append(r.Notes, "the total is too low: a node has no record of an earlier run, as when its agent was down")
 	}
