@@ -181,7 +181,7 @@ func (sw *Swarm) enter(q resolve.Request, from string) (*Job, error) {
 			j.Consumer.Inherit(old.Consumer)
 			j.request.setSecret(old.Request().Secret)
 			j.RenewSecret(q)
-		} else if facts.onlyFetches && !q.NoMount && !old.failed() && old.Plan() != nil { // a job keeps its version
+		} else if facts.onlyFetches && !q.NoMount && old.hasPlanFor(q) { // a job keeps its version
 			j.resume(old.Checkpoint())
 		}
 		sw.discard(old)
@@ -191,6 +191,11 @@ func (sw *Swarm) enter(q resolve.Request, from string) (*Job, error) {
 		j.cancel(errOver)
 	}
 	return j, nil
+}
+
+// hasPlanFor reports whether the job has a working plan for the nodes of q.
+func (j *Job) hasPlanFor(q resolve.Request) bool {
+	return !j.failed() && j.Plan() != nil && slices.Equal(j.Request().Names(), q.Names())
 }
 
 // saveOwners updates a job's record. One without a plan has none yet, or updates it on delivery. The caller holds sw.mu.
