@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"crypto/rand"
+	"errors"
 	"io"
 	"log/slog"
 	"os"
@@ -140,7 +141,7 @@ func (p Opener) openWhole(ctx context.Context, name string, ref origin.Reference
 		if leave != nil {
 			leave()
 		} else if recordsItself {
-			record.record.State.Over = ctx.Err() != nil
+			record.record.State.Over = errors.Is(ctx.Err(), context.Canceled)
 			record.failed(err)
 		}
 		return nil, nil, err
