@@ -188,6 +188,8 @@ type piece struct {
 	pull, smallPull, staged float64
 	// unlimited is a plain pull without the limit of a site's registry, or 0 if that has none.
 	unlimited float64
+	// unrelieved is a plain pull if the nodes, and not the registry, have limited the site's pulls. It is 0 if they have not.
+	unrelieved float64
 
 	pullConverts bool // pull includes the time to make a file of the image
 }
@@ -315,6 +317,9 @@ func (w sweep) quantity(f func(figures, values) float64) Quantity {
 func (s *Scenario) outcome(strategy Strategy, ps []piece, images []Step) Outcome {
 	w := s.sweep(strategy.Name, ps)
 	o := Outcome{Strategy: strategy, PerImage: slices.Clone(images), Background: w.middle.background, Preparation: preparations[strategy.Name]}
+	if strategy.Name == StrategyKnown && len(pulled(ps)) > 0 {
+		o.Preparation += ", two or more if no index is published"
+	}
 	for i, t := range w.middle.steps {
 		o.PerImage[i].Slowest = t
 	}

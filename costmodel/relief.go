@@ -63,18 +63,17 @@ func (s *Scenario) relieve(images []piece, plain *predictor) (notes []string) {
 		}
 		p.unlimited = min(p.pull, plain.seconds(*p, 1))
 		if b.limitsFewest {
-			p.unlimited = min(p.unlimited, builtIn.seconds(*p, 1))
+			elsewhere := builtIn.seconds(*p, 1)
+			if p.pullConverts { // no registry shortens the conversion
+				elsewhere += v.compress(piece{bytes: p.bytes})
+			}
+			p.unlimited = min(p.unlimited, elsewhere)
 		}
-		if p.pullConverts { // no registry shortens the conversion
-			p.unlimited = min(p.pull, p.unlimited+v.compress(piece{bytes: p.bytes}))
+		if !b.isProven {
+			p.unrelieved = p.pull
 		}
 		share := share * min(1, float64(p.pullers())/float64(b.fewest))
-		measured := p.pull
 		p.pull, p.smallPull = max(share*p.pull, p.unlimited), max(share*p.smallPull, p.unlimited)
-		if factor := s.Parameters[ParamPullFactor]; !b.isProven && factor.Origin != Given { // the nodes may have been the limit
-			factor.High = max(factor.High, factor.Mid*measured/p.pull)
-			s.Parameters[ParamPullFactor] = factor
-		}
 	}
 	return notes
 }

@@ -48,7 +48,7 @@ var preparations = map[string]string{
 	"prestaged":     "a first pull before the job",
 	StrategyAgain:   "one earlier job on these hosts",
 	StrategyIndexed: "'muster index push' for each image",
-	StrategyKnown:   "one earlier job on two or more hosts, or on any if the image has an index",
+	StrategyKnown:   "one earlier job on any hosts",
 	StrategyLater:   "one earlier job, and the setting index.location",
 }
 
@@ -112,6 +112,9 @@ func (s *Scenario) withoutMuster(strategy string, p piece, v, known values) star
 	pull := small * v.growth(p.hosts)
 	if p.pull > 0 && s.Parameters[ParamGrowth].Origin != Given {
 		pull = p.pull * v[ParamPullFactor]
+		if isUpperEnd := v[ParamPullFactor] > s.Parameters[ParamPullFactor].Mid; isUpperEnd {
+			pull = max(pull, p.unrelieved)
+		}
 	}
 	all, origin, touched := float64(p.hosts)*p.newBytes*p.use.copies(), v[ParamOrigin], v[ParamTouched]
 	unpackIn := func(factor float64) float64 {
