@@ -60,7 +60,7 @@ func OfJob(stages []control.Record, answers []control.HostRecords, price float64
 		r := newReport(stage, latest, factors)
 		r.addSilent(stage, whys)
 		r.addUnasked(others)
-		r.noteIncompleteRuns(runsOf(visits[i]))
+		r.noteIncompleteRuns(others)
 		r.sum(latest, others, price)
 		r.explain(routeOf(stage, r.Hosts), latest, others, ofImage[latest[0].Image])
 		all = append(all, r)
@@ -159,11 +159,12 @@ func (r *Report) addUnasked(others []*visit) {
 }
 
 // noteIncompleteRuns says so if a node has no record of an earlier run, such as one that was requeued for that node's agent.
-func (r *Report) noteIncompleteRuns(runs [][]*visit) {
+func (r *Report) noteIncompleteRuns(others []*visit) {
+	earlier := slices.DeleteFunc(slices.Clone(others), func(v *visit) bool { return v.end >= instant(r.Began) }) // not the latest run's retries
 	isIncomplete := func(run []*visit) bool {
 		return len(run) < run[0].Nodes && run[0].asked && !run[0].WaitOnly && !run[0].Agentless
 	}
-	if slices.ContainsFunc(runs[:len(runs)-1], isIncomplete) {
+	if slices.ContainsFunc(runsOf(earlier), isIncomplete) {
 		r.Notes = append(r.Notes, "the total is too low: a node has no record of an earlier run, as when its agent was down")
 	}
 }

@@ -70,6 +70,9 @@ func (e explainer) readSource() string {
 	isOriginFast := e.mostFetchersFinishedEarly()
 	longest := hosts[slices.IndexFunc(hosts, func(h Host) bool { return h.Host == r.Reads.Host })]
 	mayBeOwnLink := receivesSlowly(longest, workOf(longest).origins, r.Reads.Seconds)
+	awaitedOrigin := slices.ContainsFunc(e.run, func(v *visit) bool {
+		return v.State.Host == longest.Host && v.originWaitOfReads() >= enough*r.Reads.Seconds
+	})
 	followed := !isOriginFast &&
 		e.waitedForOrigin(r.Reads.Seconds, behindLink, func(v *visit) float64 { return (v.Waits.Origin + v.Waits.Following).Seconds() })
 	switch {
@@ -97,8 +100,10 @@ func (e explainer) readSource() string {
 		return sourceUnknown
 	case r.SeedBytes > 0: // their own waits are unknown
 		return sourceSeeds
-	case hasNoPeerData(longest.Bytes) && e.most((*visit).originWaitOfReads) >= enough*r.Reads.Seconds: // the other nodes have left
+	case awaitedOrigin && hasNoPeerData(longest.Bytes): // the other nodes have left
 		return originOf(r.Image)
+	case awaitedOrigin:
+		return sourceUnknown
 	case r.Bytes.Peer > 0 && !hasNoPeerData(longest.Bytes):
 		return sourcePeers
 	case r.Bytes.Store >= r.Size && r.Size > 0 && !slices.ContainsFunc(e.witnesses(), (*visit).readDuringDownload):

@@ -179,4 +179,8 @@ func TestPeersThatSentNoDataAreNotBlamed(t *testing.T) {
 	if err != nil || r.Reads.Source != "registry" || !strings.Contains(r.Delays[0].Cause, "unless a node's link") {
 		t.Errorf("%+v, %v", r, err)
 	}
+	reader.State.Bytes.Peer = 5e6
+	if r, err = report.Of(stage, hosts, 0); err != nil || r.Reads.Source == "other nodes" {
+		t.Errorf("with some data from peers: %+v, %v", r.Reads, err)
+	}
 }
