@@ -81,6 +81,7 @@ type cachingRepository struct {
 
 	isFromPeer             sync.Map // the set of digests of which Blob has last returned a peer's copy
 	originBytes, peerBytes atomic.Int64
+	originRequests         atomic.Int64 // for layers
 }
 
 func (c *cachingRepository) Resolve(ctx context.Context, platform string) (origin.Image, error) {
@@ -233,6 +234,7 @@ func (c *cachingRepository) Blob(ctx context.Context, d ztoc.Digest, r ztoc.Rang
 		b, err := c.search.Shared(ctx, *c.resolved, ztoc.BlobRef{Digest: d, Size: r.End}, func() ([]byte, error) {
 			c.isFromPeer.Delete(d)
 			resume()
+			c.countRequest(d)
 			return origin.ReadBlob(ctx, c.Repository, origin.Descriptor{Digest: d, Size: r.End}, r.End)
 		})
 		c.r.Authz.NoteWrite(d, c.registry)
@@ -245,7 +247,14 @@ func (c *cachingRepository) Blob(ctx context.Context, d ztoc.Digest, r ztoc.Rang
 	}
 	c.isFromPeer.Delete(d)
 	resume()
+	c.countRequest(d)
 	return c.Repository.Blob(ctx, d, r)
+}
+
+func (c *cachingRepository) countRequest(d ztoc.Digest) {
+	if c.resolved != nil && slices.ContainsFunc(c.resolved.Layers, func(l origin.Descriptor) bool { return l.Digest == d }) {
+		c.originRequests.Add(1)
+	}
 }
 
 // count accounts for layer data that Blob has delivered.

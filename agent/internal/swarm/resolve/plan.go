@@ -19,26 +19,27 @@ import (
 // as in the spec; blob 0 is the resolved image.
 type Plan struct {
 	*planner.Plan
-	Spec        *planner.JobSpec
-	Encoded     []byte // Spec
-	ID          string
-	Job         string // the job's ID on this node; see JobOn
-	Me          int
-	IsSeed      bool   // this node can read the image's registry or file
-	Token       []byte // the access token that this node presents
-	Nodes       []peer.Host
-	Candidates  []string      // nodes that can reach the registry; all, if none is known to
-	Resolvers   []string      // in the order in which they are asked
-	Layers      []int         // numbers of the blobs that are layers
-	Digests     []ztoc.Digest // of Layers
-	Size        int64         // of Layers
-	Donors      []int         // numbers of the layers that are not the image's; see package reuse
-	NotLazy     string        // why layers must be fetched before mounting; known only on the resolver
-	Fallback    string        // see image.Image; likewise
-	Offline     bool          // the registry has not confirmed the image; likewise
-	OriginBytes int64         // of the image file or of small layers, read to resolve it; known only on the resolver
-	PeerBytes   int64         // of small layers that came from peers instead; likewise
-	LayerWait   time.Duration // the part of resolving that was spent fetching small layers; known only on the resolver
+	Spec           *planner.JobSpec
+	Encoded        []byte // Spec
+	ID             string
+	Job            string // the job's ID on this node; see JobOn
+	Me             int
+	IsSeed         bool   // this node can read the image's registry or file
+	Token          []byte // the access token that this node presents
+	Nodes          []peer.Host
+	Candidates     []string      // nodes that can reach the registry; all, if none is known to
+	Resolvers      []string      // in the order in which they are asked
+	Layers         []int         // numbers of the blobs that are layers
+	Digests        []ztoc.Digest // of Layers
+	Size           int64         // of Layers
+	Donors         []int         // numbers of the layers that are not the image's; see package reuse
+	NotLazy        string        // why layers must be fetched before mounting; known only on the resolver
+	Fallback       string        // see image.Image; likewise
+	Offline        bool          // the registry has not confirmed the image; likewise
+	OriginBytes    int64         // of the image file or of small layers, read to resolve it; known only on the resolver
+	OriginRequests int64         // for those layers; likewise
+	PeerBytes      int64         // of small layers that came from peers instead; likewise
+	LayerWait      time.Duration // the part of resolving that was spent fetching small layers; known only on the resolver
 
 	confirmed []ztoc.Digest // indexes that had a quorum; known only on the resolver
 	numbers   map[ztoc.Digest]int

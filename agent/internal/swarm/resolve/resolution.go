@@ -88,7 +88,7 @@ func (x *Resolution) Run(ctx context.Context, q Request, use func(*Plan, Generat
 			return err
 		}
 		p.NotLazy, p.Offline, p.OriginBytes, p.confirmed = res.notLazy, res.offline, res.originBytes, res.confirmed
-		p.LayerWait, p.Fallback, p.PeerBytes = res.layerWait, res.fallback, res.peerBytes
+		p.LayerWait, p.Fallback, p.PeerBytes, p.OriginRequests = res.layerWait, res.fallback, res.peerBytes, res.originRequests
 		if n := p.LargestUnindexed(); n >= 0 && len(p.Nodes) > len(q.Hosts) { // only an outside seed knows the details
 			p.NotLazy = fmt.Sprintf("layer %s has no index", p.Spec.Blobs[n].Digest)
 		}

@@ -101,17 +101,18 @@ func (r *Resolver) CheckSigner(spec *planner.JobSpec, q Request) error {
 
 // A result is an encoded spec and, on the resolver, its by-products.
 type result struct {
-	encoded     []byte
-	offered     bool
-	generated   Generated
-	notLazy     string
-	fallback    string
-	offline     bool
-	originBytes int64
-	peerBytes   int64
-	layerWait   time.Duration
-	token       []byte
-	confirmed   []ztoc.Digest
+	encoded        []byte
+	offered        bool
+	generated      Generated
+	notLazy        string
+	fallback       string
+	offline        bool
+	originBytes    int64
+	peerBytes      int64
+	originRequests int64
+	layerWait      time.Duration
+	token          []byte
+	confirmed      []ztoc.Digest
 }
 
 const rereadSentence = "it is read from its file system again, because its attributes have changed since it was cached; " +
@@ -215,6 +216,7 @@ func (r *Resolver) resolve(ctx context.Context, q Request, originWait *stopwatch
 		res.token = donation.token
 	}
 	res.originBytes, res.peerBytes = caching.originBytes.Load(), caching.peerBytes.Load()
+	res.originRequests = caching.originRequests.Load()
 	if isFile {
 		res.originBytes = file.BytesRead()
 	}

@@ -214,6 +214,7 @@ func (s *Session) Register(generated resolve.Generated) {
 	s.Access.Begin(generated)
 	s.Progress.Cached.Add(s.Present())
 	s.Progress.FromRegistry.Add(s.Plan.OriginBytes) // resolving is what cached them
+	s.Progress.RegistryRequests.Add(s.Plan.OriginRequests)
 	s.Progress.FromPeers.Add(s.Plan.PeerBytes)
 	s.Progress.Cached.Store(max(0, s.Progress.Cached.Load()-s.Plan.OriginBytes-s.Plan.PeerBytes))
 	s.svc.mu.Lock()
