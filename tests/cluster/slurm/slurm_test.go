@@ -316,7 +316,7 @@ func (c *cluster) finished(id, out string) []string {
 }
 
 // progress matches the lines that a step prints only if it has to wait several seconds.
-var progress = regexp.MustCompile(`muster: image \S+: (fetching, \d+ of \d+ MB|waiting for the registry|reading the file|fetched; indexing and verifying the layers)$|` +
+var progress = regexp.MustCompile(`muster: image \S+: (fetching, \d+ of \d+ MB|waiting for the registry( or another node)?|reading the file|fetched; indexing and verifying the layers)$|` +
 	`muster: image .*; retrying for up to \w+$|^srun: .*([Ss]tep creation|Step created)`)
 
 // cancel ends a job.

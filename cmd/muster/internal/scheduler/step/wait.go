@@ -173,11 +173,18 @@ func (r *Hooks) stage(ctx context.Context, s *step, j jobhooks.Job, isRecorded b
 
 // progressOf tells the user about a wait for an image that begins now.
 func (r *Hooks) progressOf(j jobhooks.Job) *progressLines {
-	return &progressLines{since: time.Now(), file: job.IsImageFile(j.Image), hasPolicy: r.Config.Policy.Command != "", tell: func(text string) {
+	p := &progressLines{since: time.Now(), file: job.IsImageFile(j.Image), tell: func(text string) {
 		if j.Speaks() {
 			r.plugin.say("image %s: %s", j.Image, text)
 		}
 	}}
+	if r.Config.Policy.Command != "" {
+		p.otherCauses += " or the site's policy.command"
+	}
+	if len(j.Hosts) > 1 {
+		p.otherCauses += " or another node"
+	}
+	return p
 }
 
 // untilAbandoned returns a context for preparing a step. Until prepared is called, it ends with errAbandoned when the step or
@@ -249,7 +256,7 @@ type progressLines struct {
 	since time.Time // of the last line
 	last  string
 
-	hasPolicy bool
+	otherCauses string // what else than the registry can delay resolving the image
 }
 
 func (p *progressLines) update(h control.HostState) {
@@ -261,10 +268,8 @@ func (p *progressLines) update(h control.HostState) {
 		text = "reading the file"
 	case h.Total == 0 && h.Retrying != "":
 		text = "waiting for the registry, after this error: " + h.Retrying
-	case h.Total == 0 && p.hasPolicy:
-		text = "waiting for the registry or the site's policy.command"
 	case h.Total == 0:
-		text = "waiting for the registry"
+		text = "waiting for the registry" + p.otherCauses
 	case h.Present < h.Total:
 		text = fmt.Sprintf("fetching, %d of %d MB", h.Present/1e6, (h.Total+1e6-1)/1e6)
 	default:
