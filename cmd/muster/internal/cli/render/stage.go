@@ -26,8 +26,13 @@ func OriginOf(image string) string {
 // StageReport prints the outcome of staging: one line if quiet, otherwise also a row per node. The first failed
 // node's error is left to the caller, and no other is repeated.
 func StageReport(w io.Writer, r *control.Report, quiet bool) {
+	state := string(r.Ready)
+	isMounted := slices.ContainsFunc(r.Hosts, func(h control.HostState) bool { return h.Mount != "" })
+	if r.Ready == control.Mounted && !isMounted && r.Failed < len(r.Hosts) { // as with --no-mount
+		state = "ready to be mounted"
+	}
 	fmt.Fprintf(w, "%s is %s on %d of %d hosts after %.2f s (job %s)\n",
-		r.Image, r.Ready, len(r.Hosts)-r.Failed, len(r.Hosts), r.Makespan.Seconds(), r.Job)
+		r.Image, state, len(r.Hosts)-r.Failed, len(r.Hosts), r.Makespan.Seconds(), r.Job)
 	if quiet {
 		return
 	}
