@@ -19,7 +19,7 @@ func Page(w io.Writer, all []*report.Report, detail bool) error {
 }
 
 var pageFuncs = template.FuncMap{
-	"seconds": units.ExactSeconds, "bytes": units.Bytes[int64], "timeline": timeline, "clocks": clocks, "hasBytes": hasBytes, "sources": sources,
+	"seconds": units.ExactSeconds, "bytes": units.Bytes[int64], "timeline": timeline, "clocks": clocks, "sources": sources,
 	"when": func(t time.Time) string { return t.Format(time.DateTime) }, "two": func(v float64) string { return fmt.Sprintf("%.2f", v) },
 	"one":         func(v float64) string { return fmt.Sprintf("%.1f", v) },
 	"waitingCost": waitingCost, "originOf": render.OriginOf, "count": units.Count, "before": before, "phases": phases, "reuseNote": reuseNote,
@@ -46,7 +46,7 @@ const pageBody = `{{range .}}{{$isPart := .Total}}{{$subject := subject .}}{{wit
 {{with readCost .}}<p>{{.}}</p>
 {{end}}<p class="note">The last node began {{seconds .StartSkew}} after the first; the median node took {{seconds .Median}}, slowest ÷ median {{two .Ratio}}; {{clocks .}}.
 {{waitingCost .}} {{totalCost . $subject}}{{with overlap .}} {{.}}{{end}}{{if .Prologs}} The job's prologs took {{one .Prologs}} node-seconds.{{end}}
-{{if hasBytes .}}The image has {{bytes .Size}} in {{count .Layers "layer"}}. Of all nodes' copies, {{bytes .Bytes.Origin}} came from the {{originOf .Image}} in {{.Bytes.OriginRequests}} requests, {{bytes .Bytes.Peer}} from other nodes, and {{bytes .Bytes.Store}} was cached.{{end}}</p>
+{{if .Size}}The image has {{bytes .Size}} in {{count .Layers "layer"}}. Of all nodes' copies, {{bytes .Bytes.Origin}} came from the {{originOf .Image}} in {{.Bytes.OriginRequests}} requests, {{bytes .Bytes.Peer}} from other nodes, and {{bytes .Bytes.Store}} was cached.{{end}}</p>
 {{if .Reuse}}<p class="note">{{reuseNote .}}.</p>
 {{end}}{{range .Notes}}<p class="note">{{.}}</p>
 {{end}}{{if .Delays}}<h2>Why the start was slow</h2>

@@ -192,11 +192,8 @@ func readCost(r *report.Report) string {
 func printTotals(w io.Writer, r *report.Report) {
 	fmt.Fprintf(w, "\n  last node began %s after the first; median node took %s, slowest ÷ median %.2f; %s\n",
 		units.ExactSeconds(r.StartSkew), units.ExactSeconds(r.Median), r.Ratio, clocks(r))
-	share := 0.0
 	if r.Size > 0 {
-		share = float64(r.Bytes.Origin) / float64(r.Size)
-	}
-	if hasBytes(r) {
+		share := float64(r.Bytes.Origin) / float64(r.Size)
 		fmt.Fprintf(w, "  image %s in %s, for each node; %.2f times from the %s in %d requests, %s from other nodes, %s cached\n",
 			units.Bytes(r.Size), units.Count(r.Layers, "layer"), share, render.OriginOf(r.Image), r.Bytes.OriginRequests, units.Bytes(r.Bytes.Peer), units.Bytes(r.Bytes.Store))
 	}
