@@ -467,6 +467,9 @@ func (e explainer) downloading(seconds float64) Delay {
 	if level(e.r.Asked) > 0 {
 		option := cmp.Or(e.by.readyOption(control.Mounted), "--ready mounted")
 		d.Remedy += fmt.Sprintf("; with '%s', the job does not wait until the image is %s", option, e.r.Asked)
+		if e.by.scheduler == "slurm" && e.by.mounted && e.r.Asked == control.Complete {
+			d.Remedy += ", except to save a container"
+		}
 	}
 	return d
 }
