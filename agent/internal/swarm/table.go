@@ -148,7 +148,7 @@ func (sw *Swarm) enter(q resolve.Request, from string) (*Job, error) {
 	case admitObserve:
 		return old, nil
 	case admitLater:
-		return nil, control.Errorf(control.CodeUsage, "job %s is still being staged with --no-mount; wait for that, or give another --job", q.Job)
+		return nil, control.Errorf(control.CodeOther, "job %s is still being staged with --no-mount; wait for that, or give another --job", q.Job)
 	case admitMerge:
 		isAnotherJob := q.Within != "" && !slices.Contains(old.request.askingJobs(), q.Within)
 		old.request.merge(q, old.Progress)
@@ -181,7 +181,7 @@ func (sw *Swarm) enter(q resolve.Request, from string) (*Job, error) {
 			j.Consumer.Inherit(old.Consumer)
 			j.request.setSecret(old.Request().Secret)
 			j.RenewSecret(q)
-		} else if facts.onlyFetches && !q.NoMount && old.hasPlanFor(q) { // a job keeps its version
+		} else if facts.onlyFetches && !q.NoMount && !hasDefaultName(q) && old.hasPlanFor(q) { // a named job keeps its version
 			j.resume(old.Checkpoint())
 		}
 		sw.discard(old)
