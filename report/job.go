@@ -165,7 +165,7 @@ func (r *Report) noteIncompleteRuns(others []*visit) {
 		return len(run) < run[0].Nodes && run[0].asked && !run[0].WaitOnly && !run[0].Agentless
 	}
 	if slices.ContainsFunc(runsOf(earlier), isIncomplete) {
-		r.Notes = append(r.Notes, "the total is too low: a node has no record of an earlier run, as when its agent was down")
+		r.Notes = append(r.Notes, "the total may be too low: a node has no record of an earlier run, as when its agent was down")
 	}
 }
 

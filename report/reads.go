@@ -104,7 +104,7 @@ func (e explainer) readSource() string {
 		return originOf(r.Image)
 	case awaitedOrigin:
 		return sourceUnknown
-	case r.Bytes.Peer > 0 && !hasNoPeerData(longest.Bytes):
+	case longest.Bytes.Peer > 0 && !hasNoPeerData(longest.Bytes):
 		return sourcePeers
 	case r.Bytes.Store >= r.Size && r.Size > 0 && !slices.ContainsFunc(e.witnesses(), (*visit).readDuringDownload):
 		return sourceAgent

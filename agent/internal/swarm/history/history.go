@@ -188,7 +188,7 @@ func (h *History) recordsOf(ctx context.Context, node string, q query) control.H
 // fromCopies answers for a node that cannot be asked.
 func (h *History) fromCopies(node string, q query, why string) control.HostRecords {
 	copies := h.copiesOf(node, q, nil)
-	ranOnlyOtherJobs := !q.Since.IsZero() && h.hasCopiesOf(node)
+	ranOnlyOtherJobs := len(copies) == 0 && !q.Since.IsZero() && h.hasCopiesOf(node)
 	if len(copies) == 0 && !ranOnlyOtherJobs {
 		return control.HostRecords{Host: node, Error: why}
 	}
