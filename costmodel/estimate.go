@@ -318,7 +318,7 @@ func (s *Scenario) outcome(strategy Strategy, ps []piece, images []Step) Outcome
 	w := s.sweep(strategy.Name, ps)
 	o := Outcome{Strategy: strategy, PerImage: slices.Clone(images), Background: w.middle.background, Preparation: preparations[strategy.Name]}
 	if strategy.Name == StrategyKnown && len(pulled(ps)) > 0 {
-		o.Preparation += ", two or more if no index is published"
+		o.Preparation += ", on two or more of them if no index is published"
 	}
 	for i, t := range w.middle.steps {
 		o.PerImage[i].Slowest = t

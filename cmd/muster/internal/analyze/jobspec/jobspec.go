@@ -284,7 +284,7 @@ func IsFile(arg string) bool {
 	if err != nil || isPath {
 		return err == nil // an image file is binary
 	}
-	if bytes.Contains(text, []byte("\n#SBATCH")) {
+	if bytes.HasPrefix(text, []byte("#SBATCH")) || bytes.Contains(text, []byte("\n#SBATCH")) {
 		return true
 	}
 	j, err := parse(string(text), getenv) // the file may merely share its name with an image
