@@ -67,6 +67,29 @@ func TestHostsKeepTheRestOfAScript(t *testing.T) {
 	}
 }
 
+func TestEqualSizesStandForDifferentImages(t *testing.T) {
+	file := t.TempDir() + "/job.sbatch"
+	write(t, file, "#!/bin/sh\n#SBATCH -N4\nsrun --container-image=127.0.0.1:1/a x; srun -N2 --container-image=127.0.0.1:1/b x")
+	if got := estimated(t, "--price 1", file, "1GB", "1GB").Outcome("registry").Egress.Mid; got != 6e9 {
+		t.Errorf("%g bytes, want six pulls", got)
+	}
+}
+
+func TestOrderOfAJobSetIsNoted(t *testing.T) {
+	const pod = "template: {spec: {template: {spec: {containers: [image: '127.0.0.1:1/a']}}}}"
+	file := t.TempDir() + "/set.yaml"
+	for spec, want := range map[string]bool{
+		"{replicatedJobs: [{POD}, {POD}]}":                                                 false,
+		"{replicatedJobs: [{POD}, {POD}], startupPolicy: {startupPolicyOrder: InOrder}}":   true,
+		"{replicatedJobs: [{name: a, POD}, {dependsOn: [{name: a, status: Ready}], POD}]}": true,
+	} {
+		write(t, file, "kind: JobSet\nspec: "+strings.ReplaceAll(spec, "POD", pod))
+		if out, errs, code := inProcess(t, "estimate", "--price", "1", file, "1GB"); code != 0 || strings.Contains(out, "start one after another") != want {
+			t.Error(spec, out, errs)
+		}
+	}
+}
+
 func TestOnlyKubernetesHasARamp(t *testing.T) {
 	for file, want := range map[string]bool{"job.sbatch": false, "job-flux.json": false, "job-kubernetes.yaml": true} {
 		if got := estimated(t, "--price 1 1GB", inputs+file).Outcome("prestaged").Slowest.High; (got > 0) != want {

@@ -162,6 +162,7 @@ func (r *Request) readArguments(args []string) (err error) {
 	if r.Job != nil && !namesImage {
 		r.Job = r.Job.WithLastChoice()
 	}
+	r.nameEqualSizes()
 	if len(r.Refs) == 0 {
 		r.Refs, err = r.Job.Refs()
 		if r.Job.InitImage != "" {

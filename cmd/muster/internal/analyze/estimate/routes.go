@@ -32,6 +32,18 @@ func (r *Request) useOf(ref string) jobspec.Image {
 	return use
 }
 
+// nameEqualSizes names the sizes that repeat an earlier one, but stand for another of the job's images.
+func (r *Request) nameEqualSizes() {
+	if r.Job == nil {
+		return
+	}
+	for i, ref := range r.Refs[:min(len(r.Refs), len(r.Job.Uses()))] {
+		if isSizes(ref) && imageName(ref) == ref && slices.Index(r.Refs, ref) < i {
+			r.Refs[i] = fmt.Sprintf("image%d=%s", i+1, ref)
+		}
+	}
+}
+
 // HostsOf returns the number of hosts that need an image.
 func (r *Request) HostsOf(ref string) int {
 	if nodes := r.useOf(ref).Nodes; nodes > 0 {

@@ -73,7 +73,7 @@ func decodeDocuments(text string) (docs []document, err error) {
 			return docs, nil
 		}
 		if err == nil && len(node.Content) == 1 && node.Content[0].ShortTag() == "!!str" {
-			return nil, errors.New("neither a batch script nor a job spec; lists of images are not read, so name each as an argument")
+			return nil, errors.New("neither a batch script, which begins with #!, nor a job spec; lists of images are not read, so name each as an argument")
 		}
 		if err == nil {
 			err = node.Decode(&doc)
@@ -269,14 +269,22 @@ func (k *kubeJob) add(j *Job, replicas int) {
 }
 
 type jobSet struct {
+	Startup struct {
+		Order string `yaml:"startupPolicyOrder"`
+	} `yaml:"startupPolicy"`
 	Jobs []struct {
-		Replicas *count
-		Template struct{ Spec kubeJob }
+		Replicas  *count
+		DependsOn []struct{} `yaml:"dependsOn"`
+		Template  struct{ Spec kubeJob }
 	} `yaml:"replicatedJobs"`
 }
 
 func (s *jobSet) addTo(j *Job) {
-	for _, r := range s.Jobs {
+	for i, r := range s.Jobs {
+		followsAnother := i > 0 && s.Startup.Order == "InOrder"
+		if followsAnother || len(r.DependsOn) > 0 {
+			j.note("The JobSet's jobs start one after another, but are priced as if they started together.")
+		}
 		r.Template.Spec.add(j, r.Replicas.or(1))
 	}
 }

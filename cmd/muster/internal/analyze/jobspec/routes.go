@@ -132,7 +132,10 @@ func (r *scriptReader) copy(at place, program string, args []string) {
 		}
 		switch {
 		case program == "ln" || program == "mv":
-		case at.launched || program == "sbcast":
+		case program == "sbcast":
+			s.whole = true
+			r.job.note("sbcast is priced as if each node read the file. It reads the file once and forwards it, so muster may save much less.")
+		case at.launched:
 			s.whole = true
 		default:
 			s.copiedAt = at.line

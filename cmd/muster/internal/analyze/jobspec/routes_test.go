@@ -83,7 +83,7 @@ var routeExamples = []struct{ script, want, note string }{
 	{"srun cp -t/mnt a.sif\nsrun apptainer run /mnt/a.sif", "a.sif 0 file whole", ""},
 	{"srun rsync -t a.sif /tmp\nsrun apptainer run /tmp/a.sif", "a.sif 0 file whole", ""},
 	{"srun cp /project/*.sif /tmp\nsrun apptainer run /tmp/a.sif", "/tmp/a.sif 0 file", "a pattern"},
-	{"sbcast -f a.sif /tmp/b.sif\nsrun apptainer run /tmp/b.sif", "a.sif 0 file whole", ""},
+	{"sbcast -f a.sif /tmp/b.sif\nsrun apptainer run /tmp/b.sif", "a.sif 0 file whole", "reads the file once"},
 	{"cp a.sif /tmp\napptainer run /tmp/a.sif", "a.sif 1 file whole", ""},
 	{"rsync a.sif /scratch\nsrun apptainer run /scratch/a.sif", "a.sif 0 file", "time to make it"},
 	{"apptainer pull a.sif oras://a\nsrun apptainer run a.sif", "oras://a 0 converted", ""},
