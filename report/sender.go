@@ -52,7 +52,7 @@ func measuredSender(hosts []Host, seconds float64) (sender string) {
 }
 
 // abandonedSender returns the only node that others have left for its slowness. Two must agree, or it could be the receiver's link. They
-// must have used the origin too, or the sender could have been waiting for that.
+// must have used the origin too, and the sender must not have been waiting for that.
 func abandonedSender(hosts []Host, seconds float64) (sender string) {
 	var witnesses int
 	var longest float64
@@ -71,7 +71,8 @@ func abandonedSender(hosts []Host, seconds float64) (sender string) {
 			witnesses++
 		}
 	}
-	if witnesses < 2 || longest < enough*seconds {
+	awaitedOrigin := slices.ContainsFunc(hosts, func(h Host) bool { return h.Host == sender && h.Work.Origin.Seconds() >= enough*longest })
+	if witnesses < 2 || longest < enough*seconds || awaitedOrigin {
 		return ""
 	}
 	return sender
