@@ -196,12 +196,24 @@ func (s *Scenario) fitLink() []string {
 		return []string{fmt.Sprintf("No node received more than %.1f MB/s in the model's data, so all rows take that as its link (--link).", fastest/1e6)}
 	case withHalf >= saturation*seen: // the nodes have divided the registry's link
 		return nil
-	case withHalf > 0:
+	case withHalf > 0 && m.isReachedWithFewerLayers(perNode, s.Registry):
 		link.Low = fastest
 		s.Parameters[ParamLink] = link
 	}
 	return []string{fmt.Sprintf("No node downloaded faster than %.1f MB/s in the model's data. If that is its link, muster is slower than shown; "+
 		"give --link, or add a study with muster-complete.", fastest/1e6)}
+}
+
+// isReachedWithFewerLayers reports whether nodes downloaded at about a rate with different numbers of layers. A limit on each of the
+// registry's responses does not explain that rate then.
+func (m *Model) isReachedWithFewerLayers(rate float64, registry string) bool {
+	var layers []float64
+	for _, l := range m.runsFrom((*run).plain, registry) {
+		if l.Layers > 0 && runmark.OriginRateOf(l.ID)/float64(max(1, l.Hosts)) >= saturation*rate {
+			layers = append(layers, l.Layers)
+		}
+	}
+	return len(layers) > 0 && 2*slices.Min(layers) <= slices.Max(layers)
 }
 
 // fetchedAll reports whether muster downloaded the whole image during a run, so that its time shows a rate.

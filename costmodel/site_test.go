@@ -349,6 +349,13 @@ func estimateFrom(t *testing.T, hosts int, use Use, events ...[]Event) Estimatio
 func TestSlowLinksBoundMuster(t *testing.T) {
 	one, four := timedRuns("skopeo-umoci", 1, 5e6, "+origin=5000000"), timedRuns("skopeo-umoci", 4, 5e6, "+origin=20000000")
 	e := estimateFrom(t, 4, Use{}, one, four)
+	if got := e.Outcome(StrategyFirst).Median; got.High > 3*got.Low || !strings.Contains(fmt.Sprint(e.Notes), "--link") {
+		t.Errorf("if each response may be limited instead: %+v, %q", got, e.Notes)
+	}
+	for i := range one {
+		one[i].Layers = float64(i + 1)
+	}
+	e = estimateFrom(t, 4, Use{}, one, four)
 	if got := e.Outcome(StrategyFirst).Median; got.High < 8 || !strings.Contains(fmt.Sprint(e.Notes), "--link") {
 		t.Errorf("%+v, %q", got, e.Notes)
 	}
