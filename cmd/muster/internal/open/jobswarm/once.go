@@ -12,8 +12,12 @@ import (
 	"github.com/muster-hpc/muster/internal/await"
 )
 
-// Once has the first task of a job call ask, and gives its answer to the others. A task asks by itself outside a job, if the home
-// directory is read-only, or if there is no answer after patience. If ctx has ended, the answer means nothing.
+// answerTTL bounds an answer, because a shell can keep a job's variables long after the job has ended.
+const answerTTL = time.Hour
+
+// Once has the first task of a job call ask, and gives its answer to the others for answerTTL.
+// A task asks by itself outside a job, if the home directory is read-only, or if there is no answer after patience.
+// If ctx has ended, the answer means nothing.
 func Once(ctx context.Context, job, subject string, patience time.Duration, ask func() string) string {
 	claim, err := jobFile(job, subject, ".asked")
 	if err != nil || job == "" {
@@ -21,6 +25,7 @@ func Once(ctx context.Context, job, subject string, patience time.Duration, ask 
 	}
 	const prefix = "answer: " // a link cannot be empty
 	result := claim + "-answer"
+	removeExpired(claim, result)
 	waiting, cancel := context.WithTimeout(ctx, patience)
 	defer cancel()
 	err = createLink(claim, "asked")
@@ -43,6 +48,17 @@ func Once(ctx context.Context, job, subject string, patience time.Duration, ask 
 		_ = os.Remove(claim)
 	}
 	return answer
+}
+
+// removeExpired withdraws an old answer and its claim. Of several tasks, only the one that has removed the answer removes the claim.
+func removeExpired(claim, result string) {
+	info, err := os.Lstat(result)
+	if err != nil || time.Since(info.ModTime()) < answerTTL {
+		return
+	}
+	if err := os.Remove(result); err == nil {
+		_ = os.Remove(claim)
+	}
 }
 
 // awaitLink returns the text of a link, or "" once ctx has ended or the claim is withdrawn.

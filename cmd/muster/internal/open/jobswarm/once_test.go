@@ -7,6 +7,8 @@ import (
 	"testing"
 	"testing/synctest"
 	"time"
+
+	"golang.org/x/sys/unix"
 )
 
 func TestCanceledTaskLeavesAnothersAnswer(t *testing.T) {
@@ -20,6 +22,22 @@ func TestCanceledTaskLeavesAnothersAnswer(t *testing.T) {
 	Once(canceled, "slurm-7", "image", time.Minute, ask)
 	if answer := Once(t.Context(), "slurm-7", "image", time.Minute, ask); answer != "not signed" || asked != 1 {
 		t.Errorf("the third task got %q after %d questions", answer, asked)
+	}
+}
+
+func TestOldAnswerIsRenewedOnce(t *testing.T) {
+	t.Setenv("XDG_STATE_HOME", t.TempDir())
+	Once(t.Context(), "slurm-7", "image", time.Minute, func() string { return "" })
+	claim, _ := jobFile("slurm-7", "image", ".asked")
+	old := unix.NsecToTimeval(time.Now().Add(-61 * time.Minute).UnixNano())
+	if err := unix.Lutimes(claim+"-answer", []unix.Timeval{old, old}); err != nil {
+		t.Fatal(err)
+	}
+	asked := 0
+	for range 2 {
+		if answer := Once(t.Context(), "slurm-7", "image", time.Minute, func() string { asked++; return "banned" }); answer != "banned" || asked != 1 {
+			t.Errorf("got %q after %d questions", answer, asked)
+		}
 	}
 }
 
