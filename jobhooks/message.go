@@ -23,7 +23,7 @@ var remedies = map[int]string{
 	control.CodeUnsupported:  "use another image, or show this message to an administrator",
 	control.CodeUnreachable:  "try again later; if it persists, ask whether the node can reach the registry",
 	codeIntegrity:            "try again; if it persists, tell the image's owner that it is corrupt or keeps changing",
-	CodeNoSpace:              "use another node or a smaller image, or ask for more space in the node's image cache",
+	CodeNoSpace:              "use another node or a smaller image, or ask for more space on this one",
 	CodeNoAgent:              "use another node, or ask for muster's agent to be started on this one",
 }
 

@@ -14,7 +14,7 @@ func TestMessageHasOneCauseAndOneRemedy(t *testing.T) {
 	}{
 		{5, "reg/app:1: no TLS; if it really has none: --origin-plain-http reg", "reg/app:1: no TLS (node n1); try again later; if it persists, ask whether the node can reach the registry"},
 		{5, "reg/app:1: no TLS; ask an administrator to add reg to origin.plain-http", "reg/app:1: no TLS (node n1); ask an administrator to add reg to origin.plain-http"},
-		{7, "image reg/app:1: the cache on node n1 is too small; raise store.quota", "image reg/app:1: the cache on node n1 is too small; use another node or a smaller image, or ask for more space in the node's image cache"},
+		{7, "image reg/app:1: the cache on node n1 is too small; raise store.quota", "image reg/app:1: the cache on node n1 is too small; use another node or a smaller image, or ask for more space on this one"},
 		{1, "node n10 is gone", "image reg/app:1: node n10 is gone (node n1); try again; if it persists, show this message to an administrator"},
 		{4, "reg/app:1: denied; run docker login reg", "reg/app:1: denied (node n1); run docker login reg"},
 		{3, "reg/app:1: no such platform; choose one with --platform", "reg/app:1: no such platform (node n1); check name and tag"},

@@ -20,7 +20,8 @@ func (a *app) healthCommand() *cobra.Command {
 		Use:   "health",
 		Short: "check quickly that this node can stage images",
 		Long: `Prints "ok" and exits with 0 if the agent responds, its cache can take new data and FUSE is usable. Otherwise it
-prints the cause in one line, and exits with the code that staging would fail with.
+prints the cause in one line, and exits with the code that staging would fail with. On a full disk, the agent first
+evicts unused images, as it would for a job.
 
 It returns within five seconds, contacts no registry or other node, and needs no privileges. Use it in Slurm's
 HealthCheckProgram or in NHC; 'muster doctor' checks the whole installation.`,
