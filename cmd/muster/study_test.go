@@ -5,6 +5,7 @@ import (
 	"io"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
 
@@ -189,5 +190,16 @@ func TestFitKeepsItsInputAndCountsItOnce(t *testing.T) {
 	oneLineError(t, "would overwrite the input", "estimate", "fit", monday, tuesday, "-o", monday)
 	if s := jsonOf[costmodel.Summary](t, "estimate", "fit", monday, tuesday, "-o", filepath.Join(dir, "model")); s.Events != 4 {
 		t.Errorf("%d events", s.Events)
+	}
+
+	repeated := slices.Clone(events) // a second study has the same run IDs
+	for i := range repeated {
+		repeated[i].Pull *= 1.01
+	}
+	if err := writeFile(tuesday, func(w io.Writer) error { return costmodel.WriteEvents(w, slices.Concat(events, repeated, events)) }); err != nil {
+		t.Fatal(err)
+	}
+	if s := jsonOf[costmodel.Summary](t, "estimate", "fit", monday, tuesday, "-o", filepath.Join(dir, "model")); s.Events != 8 || s.Runs != 8 {
+		t.Errorf("two studies of four runs have %d events of %d runs", s.Events, s.Runs)
 	}
 }

@@ -11,7 +11,7 @@ import (
 	"github.com/muster-hpc/muster/costmodel"
 )
 
-// ReadEvents reads and concatenates files of events. It skips those that an earlier file has too, as exports often overlap.
+// ReadEvents reads and concatenates files of events. It skips duplicates, as exports often overlap.
 func ReadEvents(files ...string) (all []costmodel.Event, err error) {
 	type pull struct {
 		run, strategy, image, node string
@@ -24,13 +24,28 @@ func ReadEvents(files ...string) (all []costmodel.Event, err error) {
 		if err != nil {
 			return nil, err
 		}
-		events = slices.DeleteFunc(events, func(e costmodel.Event) bool { return known[key(e)] })
 		for _, e := range events {
-			known[key(e)] = true
+			if !known[key(e)] {
+				all, known[key(e)] = append(all, e), true
+			}
 		}
-		all = append(all, events...)
 	}
+	separateRepeats(all)
 	return all, nil
+}
+
+// separateRepeats renames the runs that reuse the ID of a complete one, as those of a repeated study do.
+func separateRepeats(events []costmodel.Event) {
+	rows := map[string]int{}
+	for i, e := range events {
+		if e.Suspect { // a node's second pull in one run
+			continue
+		}
+		if repeat := rows[e.Run] / e.ClusterNodes; repeat > 0 {
+			events[i].Run = fmt.Sprintf("repeat-%d/%s", repeat, e.Run)
+		}
+		rows[e.Run]++
+	}
 }
 
 // KubernetesCaveat returns a warning if kubelet's events count as plain pulls, and nothing shows which nodes use muster.
