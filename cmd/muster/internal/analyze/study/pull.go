@@ -168,7 +168,8 @@ func (s *Study) runHere(ctx context.Context, tool strategy, image string) (p Pul
 		for _, step := range steps {
 			args := written(step)
 			cmd := exec.CommandContext(ctx, args[0], args[1:]...)
-			cmd.Env = jobenv.Original()
+			// Podman and skopeo keep a database there, which nodes would corrupt if they wrote to it at once.
+			cmd.Env = append(jobenv.Original(), "XDG_DATA_HOME="+filepath.Join(dir, "data"))
 			if out, err := cmd.CombinedOutput(); err != nil {
 				return fmt.Errorf("%s: %w: %s", filepath.Base(args[0]), err, endOf(out))
 			}
