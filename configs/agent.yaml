@@ -103,7 +103,8 @@ agent:
   # User IDs, besides root, that may stage for others and see all jobs and nodes.
   admins: []
   # Registries that the agent may use, as glob patterns. Empty: all. Examples: ghcr.io, *.example.org, and "file" for image files.
-  # 'muster run' and the wrapper pull from others by themselves; policy.command refuses an image on every route.
+  # Prestaging is exempt, and 'muster run' and the wrapper pull from others by themselves.
+  # policy.command refuses an image on every route.
   registries: []
   # Docker or Podman credentials file for the images in 'prestage' and for index.location. Only root should be able to
   # read it. Credential helpers are not run.

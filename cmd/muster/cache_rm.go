@@ -80,7 +80,7 @@ func (a *app) removeOnNodes(ctx context.Context, images, nodes []string, everywh
 	if err != nil {
 		return err
 	}
-	const removed, absent = "removed", "not cached"
+	const removed, absent, inUse = "removed", "not cached", "still in use"
 	byOutcome := map[string][]string{}
 	for _, r := range results {
 		outcome := absent
@@ -90,7 +90,7 @@ func (a *app) removeOnNodes(ctx context.Context, images, nodes []string, everywh
 		case r.Error != "":
 			outcome = "not reached"
 		case len(r.InUse) > 0:
-			outcome = "still in use"
+			outcome = inUse
 		case len(r.Removed) > 0:
 			outcome = removed
 		}
@@ -112,8 +112,11 @@ func (a *app) removeOnNodes(ctx context.Context, images, nodes []string, everywh
 	case err != nil:
 		return err
 	case left > 0:
-		return fmt.Errorf("%d of %d nodes may still have the image; later, remove %s (there, 'muster status' lists its jobs and 'muster unstage' ends one)",
-			left, len(results), strings.Join(withDigests(images, results), " "))
+		hint := ""
+		if len(byOutcome[inUse]) > 0 {
+			hint = " (where it is in use, 'muster status' lists its jobs and 'muster unstage' ends one)"
+		}
+		return fmt.Errorf("%d of %d nodes may still have the image; later, remove %s%s", left, len(results), strings.Join(withDigests(images, results), " "), hint)
 	case len(byOutcome[removed]) == 0:
 		return &coded{exitNoImage, errors.New("no node knows an image by that name")}
 	case len(unmatched) > 0:
