@@ -41,14 +41,22 @@ func (e explainer) bottleneck(seconds float64) (_ Delay, found bool) {
 
 // aboutOrigin continues a sentence that blames the image's origin with its outage, or with what else could have caused the wait.
 func (e explainer) aboutOrigin() string {
-	down := e.most(func(v *visit) float64 { return measured(v.Record).Downtime.Seconds() })
-	switch {
-	case down >= slowStart:
-		return fmt.Sprintf("; its data stopped for %.0f s", down)
+	switch outage := e.outage(); {
+	case outage != "":
+		return outage
 	case len(e.run) == 1 || e.r.Bytes.Peer == 0 || hasNoPeerData(e.r.Bytes): // no rate between nodes shows that their links are fast
 		return ", unless a node's link was slow"
 	}
 	return ""
+}
+
+// outage continues a sentence about the image's origin with the time in which it sent no data, or is "".
+func (e explainer) outage() string {
+	down := e.most(func(v *visit) float64 { return measured(v.Record).Downtime.Seconds() })
+	if down < slowStart {
+		return ""
+	}
+	return fmt.Sprintf("; its data stopped for %.0f s", down)
 }
 
 // pausedAgent returns the node whose agent did not run for much of some seconds, or "".

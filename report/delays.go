@@ -438,8 +438,8 @@ func (e explainer) withoutIndex(image string, seconds float64) Delay {
 		if limit.Kind == CauseLink || limit.Kind == CauseDisk || limit.Kind == causeAgent {
 			d.Remedy = limit.Remedy + "; for the index, " + d.Remedy
 		}
-	} else {
-		d.Cause += fromOrigin(e.r)
+	} else if e.r.Bytes.Origin > 0 {
+		d.Cause += fromOrigin(e.r) + e.outage()
 	}
 	return d
 }

@@ -189,3 +189,21 @@ func TestCredentialHelperIsNamedOnlyIfItWasSlow(t *testing.T) {
 		}
 	}
 }
+
+// Only one of four nodes fetches the image's layer, and its registry hangs.
+func TestOutageOfAnUnindexedDownloadIsMentioned(t *testing.T) {
+	stage, hosts := stageOf(4)
+	stage.Asked = control.Mounted
+	for i := range hosts {
+		c := &hosts[i].Records[0]
+		c.State.Took, c.Work = 9*second, control.Work{}
+		c.State.Phases = []control.Phase{{Name: control.PointResolved}, {Name: control.PointIndexed, End: 9 * second}}
+		c.StartWait = &control.StartWait{Spans: []control.Phase{{End: 9 * second}}, Unindexed: stage.Image, Fetching: second / 10}
+	}
+	fetcher := hosts[0].Records[0].StartWait
+	fetcher.Fetching, fetcher.Downtime = 9*second, 7*second
+	r, err := report.Of(stage, hosts, 0)
+	if err != nil || len(r.Delays) != 1 || !strings.HasSuffix(r.Delays[0].Cause, "came from the registry); its data stopped for 7 s") {
+		t.Errorf("%v, %+v", err, r.Delays)
+	}
+}
