@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"net/url"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -59,6 +60,9 @@ func (q Question) Ask(ctx context.Context, command string) (reason string) {
 	if command == "" {
 		return ""
 	}
+	if q.mayLeadElsewhere() {
+		return `name it without ".", ".." or empty parts`
+	}
 	ctx, cancel := context.WithTimeout(ctx, Timeout)
 	defer cancel()
 	name, err := withoutDotDot(q.Name)
@@ -109,6 +113,21 @@ func Check(command string) error {
 		_, err = exec.LookPath(words[0])
 	}
 	return err
+}
+
+// mayLeadElsewhere reports whether a server may take a repository or a URL for another than its text suggests, as with site/../other.
+func (q Question) mayLeadElsewhere() bool {
+	_, location, isURL := strings.Cut(q.Name, "://")
+	switch {
+	case filepath.IsAbs(q.Name), !isURL && q.Digest == "":
+		return false
+	case !isURL:
+		location = strings.Replace(q.Name, "#", "/", 1) // as in harbor#team/app
+	}
+	location, _, _ = strings.Cut(location, "?")
+	location, err := url.PathUnescape(location)
+	isIrregular := func(part string) bool { return part == "" || part == "." || strings.HasPrefix(part, "..") }
+	return err != nil || slices.ContainsFunc(strings.Split(strings.ReplaceAll(location, `\`, "/"), "/")[1:], isIrregular)
 }
 
 // withoutDotDot keeps a path from beginning with a directory that its file is not in.

@@ -115,6 +115,9 @@ func (c *call) approveUnchanged(ctx context.Context, args []string) ([]string, e
 		}
 		return args, err
 	}
+	if isAmbiguous(withoutTransport(name)) {
+		return nil, cannotAsk(ctx, name, errors.New(`".." follows a symbolic link, so name it without ".."`))
+	}
 	if strings.HasPrefix(name, "instance://") || isMountedImage(name) {
 		return args, nil
 	}
@@ -123,14 +126,22 @@ func (c *call) approveUnchanged(ctx context.Context, args []string) ([]string, e
 	}
 	name = withoutTransport(name)
 	_, statErr := os.Stat(name)
-	if statErr == nil {
+	isMissing := statErr != nil && !strings.Contains(name, ":")
+	if statErr == nil || isMissing {
 		name, _ = hostpath.Abs(name) // empty without a working directory
 	}
 	err = c.opener.Approve(ctx, launch.Current().Job, sitepolicy.Question{Name: name, UID: uint32(os.Geteuid())})
-	if err != nil && statErr != nil && !strings.Contains(name, ":") {
+	if err != nil && isMissing {
 		return nil, unavailableImage{err, statErr}
 	}
 	return args, err
+}
+
+// isAmbiguous reports whether a path leads to another file if ".." is removed lexically, as the real program does for most images.
+func isAmbiguous(path string) bool {
+	resolved, _ := hostpath.Abs(path)
+	lexical, _ := filepath.Abs(path)
+	return resolved != lexical
 }
 
 // sourceName returns a command's image. Only build accepts a registry's image without the slashes after its transport.
