@@ -12,10 +12,16 @@ import (
 	"github.com/muster-hpc/muster/internal/await"
 )
 
-// answerTTL bounds an answer, because a shell can keep a job's variables long after the job has ended.
-const answerTTL = time.Hour
+const (
+	// answerTTL bounds an answer, because a shell can keep a job's variables long after the job has ended.
+	answerTTL = time.Hour
+	// refusalTTL bounds an answer that is not empty, so that a job outlasts a transient failure.
+	refusalTTL = time.Minute
 
-// Once has the first task of a job call ask, and gives its answer to the others for answerTTL.
+	answerPrefix = "answer: " // a link cannot be empty
+)
+
+// Once has the first task of a job call ask, and gives its answer to the others until it expires.
 // A task asks by itself outside a job, if the home directory is read-only, or if there is no answer after patience.
 // If ctx has ended, the answer means nothing.
 func Once(ctx context.Context, job, subject string, patience time.Duration, ask func() string) string {
@@ -23,14 +29,15 @@ func Once(ctx context.Context, job, subject string, patience time.Duration, ask 
 	if err != nil || job == "" {
 		return ask()
 	}
-	const prefix = "answer: " // a link cannot be empty
 	result := claim + "-answer"
-	removeExpired(claim, result)
+	if err := removeExpired(claim, result); err != nil && !errors.Is(err, fs.ErrNotExist) {
+		return ask()
+	}
 	waiting, cancel := context.WithTimeout(ctx, patience)
 	defer cancel()
 	err = createLink(claim, "asked")
 	for errors.Is(err, fs.ErrExist) && waiting.Err() == nil {
-		answer, found := strings.CutPrefix(awaitLink(waiting, claim, result), prefix)
+		answer, found := strings.CutPrefix(awaitLink(waiting, claim, result), answerPrefix)
 		if found {
 			return answer
 		}
@@ -43,7 +50,7 @@ func Once(ctx context.Context, job, subject string, patience time.Duration, ask 
 	}
 	switch {
 	case ctx.Err() == nil:
-		_ = createLink(result, prefix+answer)
+		_ = createLink(result, answerPrefix+answer)
 	case hasClaim:
 		_ = os.Remove(claim)
 	}
@@ -51,14 +58,22 @@ func Once(ctx context.Context, job, subject string, patience time.Duration, ask 
 }
 
 // removeExpired withdraws an old answer and its claim. Of several tasks, only the one that has removed the answer removes the claim.
-func removeExpired(claim, result string) {
+func removeExpired(claim, result string) error {
 	info, err := os.Lstat(result)
-	if err != nil || time.Since(info.ModTime()) < answerTTL {
-		return
+	if err != nil {
+		return err
 	}
-	if err := os.Remove(result); err == nil {
-		_ = os.Remove(claim)
+	ttl := answerTTL
+	if text, _ := os.Readlink(result); text != answerPrefix {
+		ttl = refusalTTL
 	}
+	if time.Since(info.ModTime()) < ttl {
+		return nil
+	}
+	if err := os.Remove(result); err != nil {
+		return err
+	}
+	return os.Remove(claim)
 }
 
 // awaitLink returns the text of a link, or "" once ctx has ended or the claim is withdrawn.

@@ -26,17 +26,24 @@ func TestCanceledTaskLeavesAnothersAnswer(t *testing.T) {
 }
 
 func TestOldAnswerIsRenewedOnce(t *testing.T) {
-	t.Setenv("XDG_STATE_HOME", t.TempDir())
-	Once(t.Context(), "slurm-7", "image", time.Minute, func() string { return "" })
-	claim, _ := jobFile("slurm-7", "image", ".asked")
-	old := unix.NsecToTimeval(time.Now().Add(-61 * time.Minute).UnixNano())
-	if err := unix.Lutimes(claim+"-answer", []unix.Timeval{old, old}); err != nil {
-		t.Fatal(err)
-	}
-	asked := 0
-	for range 2 {
-		if answer := Once(t.Context(), "slurm-7", "image", time.Minute, func() string { asked++; return "banned" }); answer != "banned" || asked != 1 {
-			t.Errorf("got %q after %d questions", answer, asked)
+	for _, row := range []struct {
+		first   string
+		minutes time.Duration
+		want    string
+		asked   int
+	}{{"", 59, "", 0}, {"", 61, "banned", 1}, {"no answer", 2, "banned", 1}} {
+		t.Setenv("XDG_STATE_HOME", t.TempDir())
+		Once(t.Context(), "slurm-7", "image", time.Minute, func() string { return row.first })
+		claim, _ := jobFile("slurm-7", "image", ".asked")
+		old := unix.NsecToTimeval(time.Now().Add(-row.minutes * time.Minute).UnixNano())
+		if err := unix.Lutimes(claim+"-answer", []unix.Timeval{old, old}); err != nil {
+			t.Fatal(err)
+		}
+		asked := 0
+		for range 2 {
+			if answer := Once(t.Context(), "slurm-7", "image", time.Minute, func() string { asked++; return "banned" }); answer != row.want || asked != row.asked {
+				t.Errorf("%+v: got %q after %d questions", row, answer, asked)
+			}
 		}
 	}
 }
