@@ -34,18 +34,32 @@ func ReadEvents(files ...string) (all []costmodel.Event, err error) {
 	return all, nil
 }
 
-// separateRepeats renames the runs that reuse the ID of a complete one, as those of a repeated study do.
+// separateRepeats renames the runs that reuse another's ID, as those of a repeated study do. An event joins the first run of that ID
+// that lacks its node and is not complete.
 func separateRepeats(events []costmodel.Event) {
-	rows := map[string]int{}
+	type place struct{ id, node string }
+	nodes := map[string]int{}     // of each run
+	complete := map[string]int{}  // how many of an ID's first runs are complete
+	nextRepeat := map[place]int{} // the first run that may lack a node
 	for i, e := range events {
 		if e.Suspect { // a node's second pull in one run
 			continue
 		}
-		if repeat := rows[e.Run] / e.ClusterNodes; repeat > 0 {
-			events[i].Run = fmt.Sprintf("repeat-%d/%s", repeat, e.Run)
+		for nodes[repeatOf(e.Run, complete[e.Run])] >= e.ClusterNodes {
+			complete[e.Run]++
 		}
-		rows[e.Run]++
+		at := place{e.Run, e.Node}
+		repeat := max(complete[e.Run], nextRepeat[at])
+		events[i].Run, nextRepeat[at] = repeatOf(e.Run, repeat), repeat+1
+		nodes[events[i].Run]++
 	}
+}
+
+func repeatOf(id string, repeat int) string {
+	if repeat == 0 {
+		return id
+	}
+	return fmt.Sprintf("repeat-%d/%s", repeat, id)
 }
 
 // KubernetesCaveat returns a warning if kubelet's events count as plain pulls, and nothing shows which nodes use muster.
