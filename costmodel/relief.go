@@ -69,7 +69,7 @@ func (s *Scenario) relieve(images []piece, plain *predictor) (notes []string) {
 			}
 			p.unlimited = min(p.unlimited, elsewhere)
 		}
-		if !b.isProven {
+		if !b.isProven && s.Parameters[ParamPullFactor].Origin != Given {
 			p.unrelieved = p.pull
 		}
 		share := share * min(1, float64(p.pullers())/float64(b.fewest))

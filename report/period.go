@@ -110,10 +110,9 @@ func (c *Collector) Add(h control.HostRecords) {
 }
 
 // isCold reports whether the node lacked part of the image when the job asked for it.
-func (v *visit) isCold() bool { return v.lacked() > 0 }
-
-func (v *visit) lacked() int64 {
-	return v.State.Total - v.State.Bytes.Store - measured(v.Record).Prefetched
+func (v *visit) isCold() bool {
+	lacked := v.State.Total - v.State.Bytes.Store - measured(v.Record).Prefetched
+	return lacked > min(v.State.Total/100, 1<<20) // more than a file's header
 }
 
 // markCold marks the visits that lacked part of their image, or waited for it together with such a visit on their node. These find in the
@@ -122,7 +121,7 @@ func markCold(visits []*visit) {
 	type place struct{ node, image string }
 	downloads := map[place][]span{}
 	for _, v := range visits {
-		v.wasCold = v.lacked() > min(v.State.Total/100, 1<<20) // more than a file's header
+		v.wasCold = v.isCold()
 		if v.wasCold {
 			at := place{v.State.Host, v.Image}
 			downloads[at] = append(append(downloads[at], v.own...), v.readSpans()...)
