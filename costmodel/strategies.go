@@ -240,7 +240,7 @@ func (s *Scenario) predict(images []piece) (notes []string) {
 		}
 	}
 	if s.Hosts == 1 && len(pulled(images)) > 0 {
-		notes = append(notes, "Without a published index, an image is known to the cluster only once two nodes have pulled it.")
+		notes = append(notes, "Without a published index, an image is known to the cluster only once two nodes have indexed it, in a job that outlasts its download by some seconds.")
 	}
 	switch {
 	case staged != nil:
