@@ -29,10 +29,22 @@ func (r *run) observedLoad() load {
 		pulls = max(pulls, i+1-ended)
 	}
 	l := r.loadOf(pulls, median(r.pull))
+	if l.Pulls > 1 && l.Pulls == len(ends) {
+		l.Rate = min(l.Rate, completedRate(r.New, slices.Min(r.start), ends))
+	}
 	if r.waitedInReads() { // its download began before its reads
 		l.Rate = min(l.Rate, runmark.OriginRateOf(r.ID))
 	}
 	return l
+}
+
+// completedRate returns the highest rate that finished pulls prove, given their sorted ends. If they divide a link unevenly, the median
+// pull suggests more than the link has.
+func completedRate(bytes, start float64, ends []float64) (rate float64) {
+	for i, end := range ends {
+		rate = max(rate, float64(i+1)*bytes/(end-start))
+	}
+	return rate
 }
 
 func (r *run) loadOf(pulls int, seconds float64) load {

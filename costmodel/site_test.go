@@ -367,6 +367,20 @@ func TestSlowLinksBoundMuster(t *testing.T) {
 	}
 }
 
+// Three nodes divide a link of 10 MB/s unevenly: two have 4 MB/s each, and the third gets all of it once they are done.
+func TestUnevenPullsDoNotRaiseTheRegistrysRate(t *testing.T) {
+	three := timedRuns("podman", 3, 4e6, "")
+	for i, e := range three {
+		if e.Node == "2" {
+			three[i].Pull = 3 * e.NewBytes / 10e6
+		}
+	}
+	e := estimateFrom(t, 3, Use{}, timedRuns("podman", 1, 10e6, ""), three)
+	if got := e.Outcome(StrategyFirst).Median.Mid; got < 3.99 || !strings.Contains(fmt.Sprint(e.Notes), "All rows assume 10.0 MB/s") {
+		t.Errorf("40 MB take %g s; %q", got, e.Notes)
+	}
+}
+
 // podman takes 1 s, and Apptainer 10 s with its conversion.
 func TestApptainersPullsAreNotAveragedWithOthers(t *testing.T) {
 	for want, use := range map[float64]Use{1: {}, 10: {Compresses: true}} {
