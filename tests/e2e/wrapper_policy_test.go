@@ -57,6 +57,17 @@ func TestPolicyGetsThePathOfAnArchive(t *testing.T) {
 		done`)
 }
 
+// The real program removes ".." lexically, and takes no argument with a transport for a file of that name.
+func TestPolicyIsNotAskedAboutAnotherFile(t *testing.T) {
+	t.Parallel()
+	newApptainerUser(t).mustBash(activate + `set -ex; export MUSTER_POLICY_COMMAND=$PWD/policy MUSTER_APPTAINER=off
+		printf '#!/bin/sh\necho "got $1."; exit 1\n' >policy; chmod +x policy
+		mkdir -p site/sub http:/127.0.0.1:1; touch site/app.sif app.sif http:/127.0.0.1:1/app.sif; ln -s site/sub link
+		apptainer exec link/../app.sif true 2>&1 | grep -F 'follows a symbolic link'
+		apptainer exec http://127.0.0.1:1/app.sif true 2>&1 | grep -F 'got http://127.0.0.1:1/app.sif.'
+		apptainer exec http://127.0.0.1:1/site/../app.sif true 2>&1 | grep -F 'name it without'`)
+}
+
 func TestPolicyGetsTheImageThatIsPulled(t *testing.T) {
 	t.Parallel()
 	newApptainerUser(t).mustBash(activate + `set -ex; export MUSTER_POLICY_COMMAND=$PWD/policy; multi=` + image(t, "multi-arch") + `

@@ -115,33 +115,43 @@ func (c *call) approveUnchanged(ctx context.Context, args []string) ([]string, e
 		}
 		return args, err
 	}
-	if isAmbiguous(withoutTransport(name)) {
-		return nil, cannotAsk(ctx, name, errors.New(`".." follows a symbolic link, so name it without ".."`))
+	return args, c.approveOther(ctx, name)
+}
+
+// approveOther applies the policy to an image that is not in a registry.
+func (c *call) approveOther(ctx context.Context, name string) error {
+	ask := func(name string) error {
+		return c.opener.Approve(ctx, launch.Current().Job, sitepolicy.Question{Name: name, UID: uint32(os.Geteuid())})
 	}
-	if strings.HasPrefix(name, "instance://") || isMountedImage(name) {
-		return args, nil
+	path, isPath := withoutTransport(name), !hasTransport(name)
+	switch {
+	case strings.HasPrefix(name, "instance://"):
+		return nil
+	case !isPath && path == name: // a URL, whatever local file has that name
+		return ask(name)
+	case isAmbiguous(path):
+		return cannotAsk(ctx, name, errors.New(`".." follows a symbolic link, so name it without ".."`))
+	case isPath && isMountedImage(path):
+		return nil
 	}
-	if s, isCached := c.sourceOfSIF(name); isCached {
-		return args, c.approve(ctx, s)
+	if s, isCached := c.sourceOfSIF(path); isCached && isPath {
+		return c.approve(ctx, s)
 	}
-	name = withoutTransport(name)
-	_, statErr := os.Stat(name)
-	isMissing := statErr != nil && !strings.Contains(name, ":")
-	if statErr == nil || isMissing {
-		name, _ = hostpath.Abs(name) // empty without a working directory
+	_, statErr := os.Stat(path)
+	path, _ = hostpath.Abs(path) // empty without a working directory
+	err := ask(path)
+	if err != nil && statErr != nil {
+		return unavailableImage{err, statErr}
 	}
-	err = c.opener.Approve(ctx, launch.Current().Job, sitepolicy.Question{Name: name, UID: uint32(os.Geteuid())})
-	if err != nil && isMissing {
-		return nil, unavailableImage{err, statErr}
-	}
-	return args, err
+	return err
 }
 
 // isAmbiguous reports whether a path leads to another file if ".." is removed lexically, as the real program does for most images.
 func isAmbiguous(path string) bool {
 	resolved, _ := hostpath.Abs(path)
 	lexical, _ := filepath.Abs(path)
-	return resolved != lexical
+	_, err := os.Lstat(lexical)
+	return resolved != lexical && err == nil
 }
 
 // sourceName returns a command's image. Only build accepts a registry's image without the slashes after its transport.
