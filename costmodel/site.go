@@ -23,14 +23,16 @@ func (r *run) observedLoad() load {
 		ends[i] = r.start[i] + r.pull[i]
 	}
 	slices.Sort(ends)
-	pulls := 1
+	pulls, peak := 1, 0.0
 	for i, start := range slices.Sorted(slices.Values(r.start)) {
 		ended, _ := slices.BinarySearch(ends, start+startGrain)
-		pulls = max(pulls, i+1-ended)
+		if i+1-ended > pulls {
+			pulls, peak = i+1-ended, start
+		}
 	}
 	l := r.loadOf(pulls, median(r.pull))
-	if l.Pulls > 1 && l.Pulls == len(ends) {
-		l.Rate = min(l.Rate, completedRate(r.New, slices.Min(r.start), ends))
+	if l.Pulls > 1 {
+		l.Rate = min(l.Rate, r.rateFrom(peak))
 	}
 	if r.waitedInReads() { // its download began before its reads
 		l.Rate = min(l.Rate, runmark.OriginRateOf(r.ID))
@@ -38,11 +40,18 @@ func (r *run) observedLoad() load {
 	return l
 }
 
-// completedRate returns the highest rate that finished pulls prove, given their sorted ends. If they divide a link unevenly, the median
-// pull suggests more than the link has.
-func completedRate(bytes, start float64, ends []float64) (rate float64) {
-	for i, end := range ends {
-		rate = max(rate, float64(i+1)*bytes/(end-start))
+// rateFrom returns the highest rate at which the pulls that are running at some time then finish. If they divide a link unevenly, the
+// median pull suggests more than the link has.
+func (r *run) rateFrom(peak float64) (rate float64) {
+	var remaining []float64
+	for i, start := range r.start {
+		if end := start + r.pull[i]; start <= peak && end >= peak+startGrain {
+			remaining = append(remaining, end-peak)
+		}
+	}
+	slices.Sort(remaining)
+	for i, seconds := range remaining {
+		rate = max(rate, float64(i+1)*r.New/seconds)
 	}
 	return rate
 }

@@ -381,6 +381,20 @@ func TestUnevenPullsDoNotRaiseTheRegistrysRate(t *testing.T) {
 	}
 }
 
+// The second node starts when the first has 40 % of the image, and neither slows the other down.
+func TestStaggeredPullsDoNotSuggestAFullLink(t *testing.T) {
+	two := timedRuns("podman", 2, 10e6, "")
+	for i, e := range two {
+		if e.Node == "1" {
+			two[i].Start = 0.4 * e.Pull
+		}
+	}
+	e := estimateFrom(t, 64, Use{}, timedRuns("podman", 1, 10e6, ""), two)
+	if !strings.Contains(fmt.Sprint(e.Notes), "delivered 20.0 MB/s in the model's data; its limit was not reached") {
+		t.Errorf("%q", e.Notes)
+	}
+}
+
 // podman takes 1 s, and Apptainer 10 s with its conversion.
 func TestApptainersPullsAreNotAveragedWithOthers(t *testing.T) {
 	for want, use := range map[float64]Use{1: {}, 10: {Compresses: true}} {
