@@ -68,6 +68,19 @@ func TestPolicyIsNotAskedAboutAnotherFile(t *testing.T) {
 		apptainer exec http://127.0.0.1:1/site/../app.sif true 2>&1 | grep -F 'name it without'`)
 }
 
+// Apptainer opens each of these names as a file, except for the last, whose transport only other versions know.
+func TestPolicyGetsBothReadingsOfAName(t *testing.T) {
+	t.Parallel()
+	newApptainerUser(t).mustBash(activate + `set -ex; export MUSTER_POLICY_COMMAND=$PWD/policy MUSTER_APPTAINER=off
+		printf '#!/bin/sh\necho "got $1."; case $1 in /*) exit 1; esac\n' >policy; chmod +x policy
+		mkdir instance:; touch instance:/app.sif instance:/app.def
+		apptainer exec instance:/app.sif true 2>&1 | grep -F "got $PWD/instance:/app.sif."
+		apptainer build out.sif instance://app.def 2>&1 | grep -F "got $PWD/instance:/app.def."
+		printf '#!/bin/sh\necho "$1" >'"$PWD"'/asked; exit 1\n' >policy
+		if apptainer exec future:/app.sif true; then exit 1; fi
+		grep -Fx future:/app.sif asked`)
+}
+
 func TestPolicyGetsTheImageThatIsPulled(t *testing.T) {
 	t.Parallel()
 	newApptainerUser(t).mustBash(activate + `set -ex; export MUSTER_POLICY_COMMAND=$PWD/policy; multi=` + image(t, "multi-arch") + `

@@ -115,20 +115,26 @@ func (c *call) approveUnchanged(ctx context.Context, args []string) ([]string, e
 		}
 		return args, err
 	}
+	if strings.HasPrefix(name, "instance://") && command.Starts() {
+		return args, nil
+	}
 	return args, c.approveOther(ctx, name)
 }
 
-// approveOther applies the policy to an image that is not in a registry.
+// approveOther applies the policy to an image that is not in a registry. The real programs, and their commands, know different
+// transports, so a name that is both a URL and a file needs both approvals.
 func (c *call) approveOther(ctx context.Context, name string) error {
 	ask := func(name string) error {
 		return c.opener.Approve(ctx, launch.Current().Job, sitepolicy.Question{Name: name, UID: uint32(os.Geteuid())})
 	}
 	path, isPath := withoutTransport(name), !hasTransport(name)
+	if !isPath && path == name {
+		err := ask(name)
+		if err != nil || !mayBeFile(name) {
+			return err
+		}
+	}
 	switch {
-	case strings.HasPrefix(name, "instance://"):
-		return nil
-	case !isPath && path == name: // a URL, whatever local file has that name
-		return ask(name)
 	case isAmbiguous(path):
 		return cannotAsk(ctx, name, errors.New(`".." follows a symbolic link, so name it without ".."`))
 	case isPath && isMountedImage(path):
@@ -138,12 +144,22 @@ func (c *call) approveOther(ctx context.Context, name string) error {
 		return c.approve(ctx, s)
 	}
 	_, statErr := os.Stat(path)
-	path, _ = hostpath.Abs(path) // empty without a working directory
+	mayHaveUnknownTransport := strings.Contains(path, ":") && !mayBeFile(path)
+	if !mayHaveUnknownTransport {
+		path, _ = hostpath.Abs(path) // empty without a working directory
+	}
 	err := ask(path)
 	if err != nil && statErr != nil {
 		return unavailableImage{err, statErr}
 	}
 	return err
+}
+
+// mayBeFile reports whether a path exists, as written or with ".." removed lexically.
+func mayBeFile(path string) bool {
+	_, asWritten := os.Lstat(path)
+	_, lexical := os.Lstat(filepath.Clean(path))
+	return asWritten == nil || lexical == nil
 }
 
 // isAmbiguous reports whether a path leads to another file if ".." is removed lexically, as the real program does for most images.
@@ -167,7 +183,7 @@ func sourceName(c cmdline.Command) string {
 // other names unchanged.
 func withoutTransport(name string) string {
 	transport, rest, _ := strings.Cut(name, ":")
-	if !slices.Contains([]string{"docker-archive", "oci-archive", "oci"}, transport) {
+	if !slices.Contains([]string{"docker-archive", "oci-archive", "oci-sif", "oci"}, transport) {
 		return name
 	}
 	path, _, _ := strings.Cut(strings.TrimPrefix(rest, "//"), ":") // a tag may follow

@@ -32,7 +32,7 @@ func isRemote(uri string) bool { return isDocker(uri) || strings.HasPrefix(uri, 
 
 // transports are those that the real programs also accept without "//".
 var transports = []string{
-	"docker", "docker-archive", "docker-daemon", "http", "https", "instance", "ipfs", "library", "oci", "oci-archive", "oras", "shub",
+	"docker", "docker-archive", "docker-daemon", "http", "https", "instance", "ipfs", "library", "oci", "oci-archive", "oci-sif", "oras", "shub",
 }
 
 // hasTransport reports whether an image argument is a URI. Any other colon is part of a path, as in samtools:1.17.
