@@ -126,6 +126,7 @@ func TestStudyErrors(t *testing.T) {
 		strings.ReplaceAll(good, "exact: 2", "exact: 500"): "accepted are 1 to 127",
 		strings.ReplaceAll(good, "100000", "100"):          "accepted are 1024 bytes per layer",
 		strings.ReplaceAll(good, "100000", "many"):         "accepted are uri",
+		good + "---\n" + good:                              "line 4: a second YAML document",
 		good + "iterations: 0\n":                           "iterations is 0",
 	} {
 		file := filepath.Join(dir, "study.yaml")

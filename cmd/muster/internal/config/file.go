@@ -45,6 +45,12 @@ func withHint(err error, text []byte) error {
 	return err
 }
 
+// CheckYAML returns an error unless text is a single YAML document. Viper ignores whatever follows the first.
+func CheckYAML(text []byte) error {
+	_, err := onlyDocument(text, func(err error) error { return err })
+	return err
+}
+
 // onlyDocument parses text, in which nothing but empty documents may follow the first.
 func onlyDocument(text []byte, tolerate tolerance) (*yaml.Node, error) {
 	var root *yaml.Node

@@ -2,6 +2,7 @@ package study
 
 import (
 	"bytes"
+	"cmp"
 	"fmt"
 	"path"
 	"strings"
@@ -10,6 +11,7 @@ import (
 
 	"github.com/muster-hpc/muster/cmd/muster/internal/cli/input"
 	"github.com/muster-hpc/muster/cmd/muster/internal/cli/units"
+	"github.com/muster-hpc/muster/cmd/muster/internal/config"
 )
 
 // A parameters is a parameter file: container-crafter's keys, and how often each image is pulled.
@@ -49,7 +51,7 @@ func readParameters(file string) (p parameters, err error) {
 	v := viper.New()
 	v.SetConfigType("yaml")
 	p.Iterations = 3
-	if err := v.ReadConfig(bytes.NewReader(text)); err != nil {
+	if err := cmp.Or(v.ReadConfig(bytes.NewReader(text)), config.CheckYAML(text)); err != nil {
 		return p, invalid(file, "%s: a parameter file is YAML with uri, sizes, layers and iterations", err)
 	}
 	if err := v.UnmarshalExact(&p); err != nil {
