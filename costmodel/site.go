@@ -1,6 +1,7 @@
 package costmodel
 
 import (
+	"cmp"
 	"fmt"
 	"maps"
 	"math"
@@ -41,17 +42,20 @@ func (r *run) observedLoad() load {
 }
 
 // rateFrom returns the highest rate at which the pulls that are running at some time then finish. If they divide a link unevenly, the
-// median pull suggests more than the link has.
+// median pull suggests more than the link has. A pull that started earlier counts with the share of its time that remains.
 func (r *run) rateFrom(peak float64) (rate float64) {
-	var remaining []float64
+	type rest struct{ seconds, bytes float64 }
+	var remaining []rest
 	for i, start := range r.start {
 		if end := start + r.pull[i]; start <= peak && end >= peak+startGrain {
-			remaining = append(remaining, end-peak)
+			remaining = append(remaining, rest{end - peak, r.New * (end - peak) / r.pull[i]})
 		}
 	}
-	slices.Sort(remaining)
-	for i, seconds := range remaining {
-		rate = max(rate, float64(i+1)*r.New/seconds)
+	slices.SortFunc(remaining, func(a, b rest) int { return cmp.Compare(a.seconds, b.seconds) })
+	var bytes float64
+	for _, p := range remaining {
+		bytes += p.bytes
+		rate = max(rate, bytes/p.seconds)
 	}
 	return rate
 }

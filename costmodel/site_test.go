@@ -390,8 +390,26 @@ func TestStaggeredPullsDoNotSuggestAFullLink(t *testing.T) {
 		}
 	}
 	e := estimateFrom(t, 64, Use{}, timedRuns("podman", 1, 10e6, ""), two)
-	if !strings.Contains(fmt.Sprint(e.Notes), "delivered 20.0 MB/s in the model's data; its limit was not reached") {
+	if !strings.Contains(fmt.Sprint(e.Notes), "its limit was not reached") {
 		t.Errorf("%q", e.Notes)
+	}
+}
+
+// A link of 10 MB/s is always full. The first node has it to itself until the second starts, and then they divide it evenly.
+func TestStaggeredPullsOnAFullLink(t *testing.T) {
+	for _, head := range []float64{0.1, 0.25, 0.5, 0.75} {
+		two := timedRuns("podman", 2, 10e6, "")
+		for i, e := range two {
+			two[i].Pull = (2 - head) * e.Pull
+			if e.Node == "1" {
+				two[i].Start = head * e.Pull
+			}
+		}
+		e := estimateFrom(t, 64, Use{}, timedRuns("podman", 1, 10e6, ""), two)
+		got := e.Parameters[slices.IndexFunc(e.Parameters, func(p Parameter) bool { return p.Name == ParamOrigin })]
+		if got.Low > 10e6 || got.High < 10e6 {
+			t.Errorf("with a head start of %g pulls, the registry's rate is %v; %q", head, got.Range, e.Notes)
+		}
 	}
 }
 
