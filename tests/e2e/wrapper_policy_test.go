@@ -68,7 +68,7 @@ func TestPolicyIsNotAskedAboutAnotherFile(t *testing.T) {
 		apptainer exec http://127.0.0.1:1/site/../app.sif true 2>&1 | grep -F 'name it without'`)
 }
 
-// Apptainer opens each of these names as a file, except for the last, whose transport only other versions know.
+// Apptainer opens these names as files. Only SingularityCE knows oci-sif:, and only other versions may know the last transport.
 func TestPolicyGetsBothReadingsOfAName(t *testing.T) {
 	t.Parallel()
 	newApptainerUser(t).mustBash(activate + `set -ex; export MUSTER_POLICY_COMMAND=$PWD/policy MUSTER_APPTAINER=off
@@ -76,6 +76,10 @@ func TestPolicyGetsBothReadingsOfAName(t *testing.T) {
 		mkdir instance:; touch instance:/app.sif instance:/app.def
 		apptainer exec instance:/app.sif true 2>&1 | grep -F "got $PWD/instance:/app.sif."
 		apptainer build out.sif instance://app.def 2>&1 | grep -F "got $PWD/instance:/app.def."
+		printf '#!/bin/sh\necho "got $1."; case $1 in /site/*) exit 0; esac; exit 1\n' >policy
+		mkdir -p oci-sif:/site; touch oci-sif:/site/app.sif app:1.0.sif
+		apptainer exec oci-sif:/site/app.sif true 2>&1 | grep -F "got $PWD/oci-sif:/site/app.sif."
+		apptainer exec oci-sif:app:1.0.sif true 2>&1 | grep -F "got $PWD/app:1.0.sif."
 		printf '#!/bin/sh\necho "$1" >'"$PWD"'/asked; exit 1\n' >policy
 		if apptainer exec future:/app.sif true; then exit 1; fi
 		grep -Fx future:/app.sif asked`)

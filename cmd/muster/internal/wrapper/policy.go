@@ -124,16 +124,28 @@ func (c *call) approveUnchanged(ctx context.Context, args []string) ([]string, e
 // approveOther applies the policy to an image that is not in a registry. The real programs, and their commands, know different
 // transports, so a name that is both a URL and a file needs both approvals.
 func (c *call) approveOther(ctx context.Context, name string) error {
-	ask := func(name string) error {
-		return c.opener.Approve(ctx, launch.Current().Job, sitepolicy.Question{Name: name, UID: uint32(os.Geteuid())})
+	if !hasTransport(name) {
+		return c.approveFile(ctx, name, name)
 	}
-	path, isPath := withoutTransport(name), !hasTransport(name)
-	if !isPath && path == name {
-		err := ask(name)
-		if err != nil || !mayBeFile(name) {
-			return err
-		}
+	var err error
+	if path := withoutTransport(name); path != name {
+		err = c.approveFile(ctx, name, path)
+	} else {
+		err = c.approveName(ctx, name)
 	}
+	if err != nil || !mayBeFile(name) {
+		return err
+	}
+	return c.approveFile(ctx, name, name)
+}
+
+func (c *call) approveName(ctx context.Context, name string) error {
+	return c.opener.Approve(ctx, launch.Current().Job, sitepolicy.Question{Name: name, UID: uint32(os.Geteuid())})
+}
+
+// approveFile applies the policy to a path that an image's name may refer to.
+func (c *call) approveFile(ctx context.Context, name, path string) error {
+	isPath := path == name
 	switch {
 	case isAmbiguous(path):
 		return cannotAsk(ctx, name, errors.New(`".." follows a symbolic link, so name it without ".."`))
@@ -148,7 +160,7 @@ func (c *call) approveOther(ctx context.Context, name string) error {
 	if !mayHaveUnknownTransport {
 		path, _ = hostpath.Abs(path) // empty without a working directory
 	}
-	err := ask(path)
+	err := c.approveName(ctx, path)
 	if err != nil && statErr != nil {
 		return unavailableImage{err, statErr}
 	}
@@ -185,6 +197,9 @@ func withoutTransport(name string) string {
 	transport, rest, _ := strings.Cut(name, ":")
 	if !slices.Contains([]string{"docker-archive", "oci-archive", "oci-sif", "oci"}, transport) {
 		return name
+	}
+	if transport == "oci-sif" { // has no tags
+		return rest
 	}
 	path, _, _ := strings.Cut(strings.TrimPrefix(rest, "//"), ":") // a tag may follow
 	return path
