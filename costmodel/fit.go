@@ -39,7 +39,7 @@ func Fit(events []Event, source string) (*Model, error) {
 		return nil, badEvents("a fit needs 3 or more runs that were not cached, shared or disrupted, found %d%s", len(runs), found)
 	}
 	m := &Model{Version: modelVersion, Source: source, Events: len(usable), Dropped: len(events) - len(usable)}
-	m.Likeness.Pull, m.Likeness.Start, m.Likeness.Last = pullLikeness, startLikeness, lastLikeness
+	m.Likeness.Pull, m.Likeness.Start, m.Likeness.Last = pullLikenessFor(runs), startLikeness, lastLikeness
 	m.pull, m.start, m.last = map[string]*kriging{}, map[string]*kriging{}, map[string]*kriging{}
 	m.Pull, m.Mount, m.Ramp, m.Last = map[string]Formula{}, map[string]Formula{}, map[string][2]float64{}, map[string][2]float64{}
 	m.Lazy = lazyOf(runs)
@@ -112,11 +112,11 @@ func (m *Model) fitPulls() error {
 			left, noise := make([]float64, len(members)), make([]float64, len(members))
 			for k, i := range members {
 				r := &m.Runs[i].run
-				places[k] = placeOf(pullLikeness, r, mounted[i])
+				places[k] = placeOf(m.Likeness.Pull, r, mounted[i])
 				left[k] = y[i] - math.Log(m.formula(r, mounted[i]).seconds(r))
 				noise[k] = runNoise*runNoise + hostNoise*hostNoise/float64(r.Hosts)
 			}
-			kr, ex, err := krige(pullLikeness, places, left, noise)
+			kr, ex, err := krige(m.Likeness.Pull, places, left, noise)
 			if err != nil {
 				return fmt.Errorf("fit of %s: %w", content, err)
 			}

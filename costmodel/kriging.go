@@ -1,8 +1,10 @@
 package costmodel
 
 import (
+	"cmp"
 	"errors"
 	"math"
+	"slices"
 )
 
 // A likeness is one thing that runs may have in common, and how much of a deviation from the formula it usually carries: Spread is
@@ -14,6 +16,8 @@ type likeness struct {
 	Size   bool    `json:"by_size,omitempty"`
 	Layers bool    `json:"by_layers,omitempty"`
 	Growth bool    `json:"by_nodes,omitempty"` // proportional to the doublings of the cluster
+	// From is the number of nodes from which those doublings are counted. Zero means growthFrom.
+	From float64 `json:"from_nodes,omitempty"`
 }
 
 // pullLikeness lists the properties that pulls can share. The spreads are chosen, not fitted (docs/reference/cost-model.md).
@@ -29,6 +33,25 @@ var pullLikeness = []likeness{
 	{Of: "instance", Spread: 0.1, Size: true},                 // cores and disk
 	{Of: "experiment", Spread: 0.1, Size: true, Layers: true}, // set-up and season
 	{Of: "registry", Spread: 0.3, Size: true},                 // curvature that the linear formula misses
+}
+
+// pullLikenessFor returns pullLikeness. If all runs had small clusters, it counts growth from their geometric mean. Counted from beyond
+// the data, growth would shift all runs alike, and the fit would attribute that shift to their images.
+func pullLikenessFor(runs []run) []likeness {
+	var logNodes float64
+	for _, r := range runs {
+		if r.Nodes > growthFrom {
+			return pullLikeness
+		}
+		logNodes += math.Log(float64(r.Nodes))
+	}
+	ls := slices.Clone(pullLikeness)
+	for i := range ls {
+		if ls[i].Growth {
+			ls[i].From = math.Exp(logNodes / float64(len(runs)))
+		}
+	}
+	return ls
 }
 
 // What the starts of runs have in common.
@@ -63,13 +86,16 @@ type place struct {
 
 // placeOf is where r stands among ls; mounts and pulls have nothing in common.
 func placeOf(ls []likeness, r *run, mounted bool) place {
-	p := place{size: r.size(), layers: r.octLayers(), growth: math.Log2(float64(r.Nodes) / growthFrom), value: make([]string, len(ls))}
+	p := place{size: r.size(), layers: r.octLayers(), value: make([]string, len(ls))}
 	mode := "pull "
 	if mounted {
 		mode = "mount "
-		p.size, p.layers, p.growth = 0, 0, 0 // none of them matters to a mount
+		p.size, p.layers = 0, 0 // neither matters to a mount
 	}
 	for i, l := range ls {
+		if l.Growth && !mounted {
+			p.growth = math.Log2(float64(r.Nodes) / cmp.Or(l.From, growthFrom))
+		}
 		switch l.Of {
 		case "image":
 			p.value[i] = mode + r.Image + r.share()

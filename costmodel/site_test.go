@@ -413,6 +413,24 @@ func TestStaggeredPullsOnAFullLink(t *testing.T) {
 	}
 }
 
+// Each node gets 4 MB/s alone, and its share of that with others. The study's images are not the one that is estimated.
+func TestAnotherImageTakesAsLongAsTheStudys(t *testing.T) {
+	for _, many := range []int{2, 3, 8, 32} {
+		one, together := timedRuns("podman", 1, 4e6, ""), timedRuns("podman", many, 4e6/float64(many), "")
+		m, err := Fit(slices.Concat(one, together), "site")
+		if err != nil {
+			t.Fatal(err)
+		}
+		p := m.predictor((*run).plain, "", "")
+		for _, nodes := range []int{1, many} {
+			got, want := p.seconds(piece{name: "other", bytes: 40e6, newBytes: 40e6}, nodes), 10*float64(nodes)
+			if got < want/1.2 || got > 1.2*want {
+				t.Errorf("after a study on 1 and %d nodes, %d take %.1f s, want %g", many, nodes, got, want)
+			}
+		}
+	}
+}
+
 // podman takes 1 s, and Apptainer 10 s with its conversion.
 func TestApptainersPullsAreNotAveragedWithOthers(t *testing.T) {
 	for want, use := range map[float64]Use{1: {}, 10: {Compresses: true}} {
