@@ -70,6 +70,9 @@ func policyDecides(c *cell) {
 			}
 		}
 	}
+	if c.route.jobOptions != nil {
+		c.part("with other credentials in the environment", func() { expectHold(c, src) })
+	}
 	src.writeNewVersion()
 	c.hosts = c.hosts[:1]
 	c.part("on a single node", func() { expectRefusal(c, src) })
@@ -88,5 +91,20 @@ func expectRefusal(c *cell, src *source) {
 	}
 	if s.started() > 0 || s.status() == "0" || !strings.Contains(told(), reason) || strings.Contains(told(), "docker login") {
 		c.errorf("%d tasks started, with exit code %q: %s", s.started(), s.status(), told())
+	}
+}
+
+// expectHold submits a job whose steps may find credentials that its prolog cannot. These would not change the policy's answer.
+func expectHold(c *cell, src *source) {
+	id := c.mustRun(c.site.login, fmt.Sprintf("XDG_CONFIG_HOME=$HOME/.config sbatch --parsable -o /dev/null -w %s %s --wrap true",
+		c.hosts[0].Name, c.route.jobOptions(src)))
+	defer c.mustRun(c.site.login, "scancel "+id)
+	var shown string
+	c.await("the job to be held or to end", func() bool {
+		shown = c.mustRun(c.site.login, "scontrol show job "+id)
+		return strings.Contains(shown, "AdminComment=") || strings.Contains(shown, "JobState=COMPLETED")
+	})
+	if !strings.Contains(shown, "Priority=0 ") || !strings.Contains(shown, "it is not signed") {
+		c.errorf("the job is not held for the policy's reason: %s", shown)
 	}
 }

@@ -10,7 +10,6 @@ import (
 
 	"golang.org/x/sys/unix"
 
-	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/cmd/muster/internal/account"
 	"github.com/muster-hpc/muster/cmd/muster/internal/scheduler/job"
@@ -62,7 +61,7 @@ func (r *Hooks) FluxProlog(ctx context.Context) error {
 	}
 	v, o := r.mountFor(ctx, p)
 	mounts.Wait()
-	if v == jobhooks.Hold && o.Code == control.CodeUnauthorized && r.shellsMayBeAuthorized(ctx, s.Job) {
+	if v == jobhooks.Hold && lacksCredentials(o) && r.shellsMayBeAuthorized(ctx, s.Job) {
 		return nil
 	}
 	return queue.TellFlux(ctx, r.Call, s.Job, v, jobhooks.Message(s.Job, o))

@@ -8,6 +8,7 @@ package prolog
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"time"
 
@@ -16,6 +17,7 @@ import (
 	"github.com/muster-hpc/muster/cmd/muster/internal/scheduler/hook"
 	"github.com/muster-hpc/muster/cmd/muster/internal/scheduler/job"
 	"github.com/muster-hpc/muster/cmd/muster/internal/scheduler/queue"
+	"github.com/muster-hpc/muster/internal/sitepolicy"
 	"github.com/muster-hpc/muster/jobhooks"
 	"github.com/muster-hpc/muster/lazyfs"
 )
@@ -32,6 +34,11 @@ type Hooks struct {
 // New returns the hooks for one call.
 func New(c *hook.Call) *Hooks {
 	return &Hooks{Call: c, records: job.RecordsOf(c), stager: job.StagerOf(c), lookup: job.Lookup{Program: c.Program}, slurm: queue.Slurm{Call: c}}
+}
+
+// lacksCredentials reports whether other credentials could change an outcome. The site's policy refuses with the same exit code.
+func lacksCredentials(o jobhooks.Outcome) bool {
+	return o.Code == control.CodeUnauthorized && !sitepolicy.IsRefusal(errors.New(o.Text))
 }
 
 // A prolog is what a scheduler's hook asks of mountFor.

@@ -11,7 +11,6 @@ import (
 	"strings"
 	"sync"
 
-	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/runtime"
 	"github.com/muster-hpc/muster/cmd/muster/internal/container/jobopts"
 	"github.com/muster-hpc/muster/cmd/muster/internal/scheduler/hook"
@@ -76,7 +75,7 @@ func (r *Hooks) slurmProlog(ctx context.Context) error {
 	if isWholeComment && o.Code != 0 && v != jobhooks.Wait {
 		r.stopTasks(j, jobhooks.Message(j, o))
 	}
-	if v == jobhooks.Hold && o.Code == control.CodeUnauthorized && r.stepsMayBeAuthorized(ctx, j) {
+	if v == jobhooks.Hold && lacksCredentials(o) && r.stepsMayBeAuthorized(ctx, j) {
 		r.Logf("job %s is not held: its steps may find credentials that a prolog cannot", j.ID)
 		return nil
 	}
