@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"net/http"
+	"path/filepath"
 
 	"golang.org/x/sys/unix"
 
@@ -65,12 +66,18 @@ func (a *Agent) fault() *control.Error {
 func (a *Agent) checkRoomForMounts() error {
 	var mounts, cache unix.Stat_t
 	var disk unix.Statfs_t
-	err := errors.Join(unix.Stat(a.o.Mounts, &mounts), unix.Stat(a.o.Store.Dir(), &cache), unix.Statfs(a.o.Mounts, &disk))
+	dir := a.o.Mounts
+	for isMissing(dir) && dir != filepath.Dir(dir) { // the first mount creates it
+		dir = filepath.Dir(dir)
+	}
+	err := errors.Join(unix.Stat(dir, &mounts), unix.Stat(a.o.Store.Dir(), &cache), unix.Statfs(dir, &disk))
 	if err == nil && mounts.Dev != cache.Dev && disk.Blocks > 0 && disk.Bfree == 0 {
 		return fmt.Errorf("%s: %w; free some space on its file system", a.o.Mounts, unix.ENOSPC)
 	}
 	return nil
 }
+
+func isMissing(path string) bool { return errors.Is(unix.Access(path, unix.F_OK), unix.ENOENT) }
 
 // CountRequest adds a registry request to the metrics. Use it as origin.Options.OnRequest.
 func (a *Agent) CountRequest(r origin.Request) {

@@ -236,7 +236,7 @@ func TestFullMountDirectoryIsAFault(t *testing.T) {
 		t.Skip("needs root:", err)
 	}
 	t.Cleanup(func() { _ = unix.Unmount(run, unix.MNT_DETACH) })
-	n := newWorld(t, 1<<20).start("n0", func(o *agent.Options) { o.Mounts = run })
+	n := newWorld(t, 1<<20).start("n0", func(o *agent.Options) { o.Mounts = run + "/muster/mounts" }) // as after a boot
 	if fault := n.agent.Fault(); fault != nil {
 		t.Fatal(fault)
 	}
