@@ -23,6 +23,9 @@ const (
 	realPull   = 200e6 // compressed bytes from where on a rate is a rate
 )
 
+// fewestCompared is how many hosts a run needs to show slow ones. The median of two says nothing of either.
+const fewestCompared = 3
+
 // Fit makes a model of events, without those that [Usable] drops. source says where they are from. It needs three runs; errors
 // are [ErrEvents].
 func Fit(events []Event, source string) (*Model, error) {
@@ -143,8 +146,8 @@ func (m *Model) fitHosts() {
 	hosts := map[string]*seen{}
 	for i := range m.Runs {
 		r := &m.Runs[i].run
-		if r.Hosts < 3 {
-			continue // the median of two says nothing of either
+		if r.Hosts < fewestCompared {
+			continue
 		}
 		mid := r.median()
 		for k, name := range r.hosts {
@@ -283,7 +286,7 @@ func spreads(m *Model) Spread {
 	var real, any []float64
 	for i := range m.Runs {
 		r := &m.Runs[i].run
-		if r.Hosts < 4 {
+		if r.Hosts < fewestCompared {
 			continue
 		}
 		for _, s := range r.pull {

@@ -15,6 +15,8 @@ import (
 type load struct {
 	Pulls int     `json:"pulls"` // at the same time
 	Rate  float64 `json:"rate"`  // B/s of these together
+	// Fastest is the rate of the fastest node's plain pull in B/s, including its unpacking.
+	Fastest float64 `json:"fastest,omitempty"`
 }
 
 // observedLoad needs the observed part of a run. With muster, all hosts share one pull.
@@ -34,6 +36,9 @@ func (r *run) observedLoad() load {
 	l := r.loadOf(pulls, median(r.pull))
 	if l.Pulls > 1 {
 		l.Rate = min(l.Rate, r.rateFrom(peak))
+	}
+	if r.plain() {
+		l.Fastest = r.New / slices.Min(r.pull)
 	}
 	if r.waitedInReads() { // its download began before its reads
 		l.Rate = min(l.Rate, runmark.OriginRateOf(r.ID))
@@ -64,7 +69,7 @@ func (r *run) loadOf(pulls int, seconds float64) load {
 	if byMuster(r.Strategy) {
 		pulls = 1
 	}
-	return load{pulls, float64(pulls) * r.New / seconds}
+	return load{Pulls: pulls, Rate: float64(pulls) * r.New / seconds}
 }
 
 // runsFrom returns the runs of some kind from a registry. If the model has none from there, all count.
@@ -203,14 +208,15 @@ func (s *Scenario) fitLink() []string {
 	if m == nil || m == Study() || link.Origin != Assumed {
 		return nil
 	}
-	var perNode, together float64
+	var perNode, together, ofPull float64 // a download lasts as long as that of its slowest node, so a pull may show more
 	for _, l := range m.runsFrom((*run).plain, s.Registry) {
+		ofPull = max(ofPull, l.Load.Fastest)
 		if rate := runmark.OriginRateOf(l.ID); rate > 0 {
 			perNode, together = max(perNode, rate/float64(max(1, l.Hosts))), max(together, rate)
 		}
 	}
 	ofMuster := max(m.deliveries(m.fetchedAll, s.Registry)[1], m.rateBehindReads(s.Registry, 0))
-	fastest := max(perNode, ofMuster)
+	fastest := max(perNode, ofMuster, ofPull)
 	if together < 1.5*fastest || fastest >= link.Low || perNode == 0 {
 		return nil
 	}

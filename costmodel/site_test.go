@@ -335,7 +335,7 @@ func estimateFrom(t *testing.T, hosts int, use Use, events ...[]Event) Estimatio
 	if err != nil {
 		t.Fatal(err)
 	}
-	s := Scenario{Images: sequence(1, true, 20, 20), Hosts: hosts, Model: m, Parameters: Defaults(m, "")}
+	s := Scenario{Images: sequence(1, true, 20, 20), Hosts: hosts, Slow: m.Spread.SlowShare, Model: m, Parameters: Defaults(m, "")}
 	s.Images[0].Use = use
 	s.Parameters.Give(ParamPrice, exactly(1), "")
 	e, err := Estimate(s)
@@ -428,6 +428,23 @@ func TestAnotherImageTakesAsLongAsTheStudys(t *testing.T) {
 				t.Errorf("after a study on 1 and %d nodes, %d take %.1f s, want %g", many, nodes, got, want)
 			}
 		}
+	}
+}
+
+// Two nodes get 8 MB/s each, and the third has a link of 3 MB/s. In muster's runs, the others have waited for it.
+func TestOneSlowNodeOfThree(t *testing.T) {
+	plain := timedRuns("skopeo-umoci", 3, 8e6, "+origin=9000000")
+	for i, e := range plain {
+		if e.Node == "2" {
+			plain[i].Pull = e.NewBytes / 3e6
+		}
+	}
+	e := estimateFrom(t, 3, Use{}, plain, timedRuns("muster-mounted", 3, 3e6, ""))
+	if notes := fmt.Sprint(e.Notes); strings.Contains(notes, "No node") || !strings.Contains(notes, "have slow nodes") {
+		t.Errorf("%q", e.Notes)
+	}
+	if got, want := e.Outcome(StrategyRegistry).Slowest, 40.0/3; got.Low > want || got.High < want {
+		t.Errorf("the slowest pull takes %+v, want %.1f s", got, want)
 	}
 }
 

@@ -239,6 +239,9 @@ func (s *Scenario) predict(images []piece) (notes []string) {
 			notes = append(notes, fmt.Sprintf("Extrapolated: there is no data on %s; plain pulls are those of other registries.", s.Registry))
 		}
 	}
+	if m := s.Model; staged != nil && m != Study() && len(m.Slow) > 0 {
+		notes = append(notes, "The model's data have slow nodes, which may have delayed whole runs of muster. For jobs without them, fit a study without them.")
+	}
 	if s.Hosts == 1 && len(pulled(images)) > 0 {
 		notes = append(notes, "Without a published index, an image is known to the cluster only once two nodes have indexed it, in a job that outlasts its download by some seconds.")
 	}
