@@ -16,9 +16,11 @@ type likeness struct {
 	Size   bool    `json:"by_size,omitempty"`
 	Layers bool    `json:"by_layers,omitempty"`
 	Growth bool    `json:"by_nodes,omitempty"` // proportional to the doublings of the cluster
-	// From is the number of nodes from which those doublings are counted. Zero means growthFrom.
+	// From replaces Growth, and counts the doublings from so many nodes. Releases up to 0.3.0 then see no growth, rather than a wrong one.
 	From float64 `json:"from_nodes,omitempty"`
 }
+
+func (l likeness) grows() bool { return l.Growth || l.From > 0 }
 
 // pullLikeness lists the properties that pulls can share. The spreads are chosen, not fitted (docs/reference/cost-model.md).
 var pullLikeness = []likeness{
@@ -35,9 +37,12 @@ var pullLikeness = []likeness{
 	{Of: "registry", Spread: 0.3, Size: true},                 // curvature that the linear formula misses
 }
 
-// pullLikenessFor returns pullLikeness. If all runs had small clusters, it counts growth from their geometric mean. Counted from beyond
+// pullLikenessFor returns pullLikeness. If all plain pulls had small clusters, it counts growth from their geometric mean. Counted from beyond
 // the data, growth would shift all runs alike, and the fit would attribute that shift to their images.
 func pullLikenessFor(runs []run) []likeness {
+	if plain := slices.DeleteFunc(slices.Clone(runs), func(r run) bool { return !r.plain() }); len(plain) > 0 {
+		runs = plain
+	}
 	var logNodes float64
 	for _, r := range runs {
 		if r.Nodes > growthFrom {
@@ -48,7 +53,7 @@ func pullLikenessFor(runs []run) []likeness {
 	ls := slices.Clone(pullLikeness)
 	for i := range ls {
 		if ls[i].Growth {
-			ls[i].From = math.Exp(logNodes / float64(len(runs)))
+			ls[i].Growth, ls[i].From = false, math.Exp(logNodes/float64(len(runs)))
 		}
 	}
 	return ls
@@ -93,7 +98,7 @@ func placeOf(ls []likeness, r *run, mounted bool) place {
 		p.size, p.layers = 0, 0 // neither matters to a mount
 	}
 	for i, l := range ls {
-		if l.Growth && !mounted {
+		if l.grows() && !mounted {
 			p.growth = math.Log2(float64(r.Nodes) / cmp.Or(l.From, growthFrom))
 		}
 		switch l.Of {
@@ -145,7 +150,7 @@ func covariance(ls []likeness, a, b place) float64 {
 			}
 			v *= layers
 		}
-		if l.Growth {
+		if l.grows() {
 			v *= a.growth * b.growth
 		}
 		sum += v

@@ -15,8 +15,8 @@ import (
 type load struct {
 	Pulls int     `json:"pulls"` // at the same time
 	Rate  float64 `json:"rate"`  // B/s of these together
-	// Fastest is the rate of the fastest node's plain pull in B/s, including its unpacking.
-	Fastest float64 `json:"fastest,omitempty"`
+	// PerNode is the rate of the median node's plain pull in B/s, including its unpacking.
+	PerNode float64 `json:"per_node,omitempty"`
 }
 
 // observedLoad needs the observed part of a run. With muster, all hosts share one pull.
@@ -38,7 +38,7 @@ func (r *run) observedLoad() load {
 		l.Rate = min(l.Rate, r.rateFrom(peak))
 	}
 	if r.plain() {
-		l.Fastest = r.New / slices.Min(r.pull)
+		l.PerNode = r.New / median(r.pull)
 	}
 	if r.waitedInReads() { // its download began before its reads
 		l.Rate = min(l.Rate, runmark.OriginRateOf(r.ID))
@@ -95,17 +95,30 @@ func (m *Model) deliveries(kind func(*run) bool, from string) map[int]float64 {
 		}
 		largest[l.Load.Pulls] = max(largest[l.Load.Pulls], l.New)
 	}
-	samples := map[int][]float64{}
+	samples := map[int][]load{}
 	for _, l := range runs {
 		if l.New >= largest[l.Load.Pulls]/2 { // Fixed costs hide the rate of smaller pulls.
-			samples[l.Load.Pulls] = append(samples[l.Load.Pulls], l.Load.Rate)
+			samples[l.Load.Pulls] = append(samples[l.Load.Pulls], l.Load)
 		}
 	}
 	rates := map[int]float64{}
-	for pulls, all := range samples {
+	for _, pulls := range slices.Sorted(maps.Keys(samples)) {
+		var all []float64
+		for _, l := range samples[pulls] {
+			all = append(all, l.peakRate(rates[1]))
+		}
 		rates[pulls] = Quantile(all, 0.75) // The fastest runs may have had layers cached.
 	}
 	return rates
+}
+
+// peakRate returns the total rate of a load, given that of a lone pull or 0. Pulls that have not slowed each other down each had
+// their full rate, however briefly they overlapped.
+func (l load) peakRate(lone float64) float64 {
+	if lone > 0 && l.PerNode >= 0.9*lone {
+		return float64(l.Pulls) * l.PerNode
+	}
+	return l.Rate
 }
 
 // rateBehindReads returns the registry's rate in lazy starts that have waited for it, but at least proven. Without any, it returns 0.
@@ -208,16 +221,20 @@ func (s *Scenario) fitLink() []string {
 	if m == nil || m == Study() || link.Origin != Assumed {
 		return nil
 	}
-	var perNode, together, ofPull float64 // a download lasts as long as that of its slowest node, so a pull may show more
+	var perNode, together float64
+	var ofPulls []float64 // a download lasts as long as that of its slowest node, so the median pull may show more
 	for _, l := range m.runsFrom((*run).plain, s.Registry) {
-		ofPull = max(ofPull, l.Load.Fastest)
+		ofPulls = append(ofPulls, l.Load.PerNode)
 		if rate := runmark.OriginRateOf(l.ID); rate > 0 {
 			perNode, together = max(perNode, rate/float64(max(1, l.Hosts))), max(together, rate)
 		}
 	}
+	if perNode == 0 {
+		return nil
+	}
 	ofMuster := max(m.deliveries(m.fetchedAll, s.Registry)[1], m.rateBehindReads(s.Registry, 0))
-	fastest := max(perNode, ofMuster, ofPull)
-	if together < 1.5*fastest || fastest >= link.Low || perNode == 0 {
+	fastest := max(perNode, ofMuster, Quantile(ofPulls, 0.75))
+	if together < 1.5*fastest || fastest >= link.Low {
 		return nil
 	}
 	rates := m.deliveries((*run).plain, s.Registry)

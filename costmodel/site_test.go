@@ -381,16 +381,28 @@ func TestUnevenPullsDoNotRaiseTheRegistrysRate(t *testing.T) {
 	}
 }
 
-// The second node starts when the first has 40 % of the image, and neither slows the other down.
+// The second node starts when the first has a part of the image, and neither slows the other down.
 func TestStaggeredPullsDoNotSuggestAFullLink(t *testing.T) {
-	two := timedRuns("podman", 2, 10e6, "")
-	for i, e := range two {
-		if e.Node == "1" {
-			two[i].Start = 0.4 * e.Pull
+	for _, head := range []float64{0.1, 0.4, 0.5, 0.75} {
+		two := timedRuns("podman", 2, 10e6, "")
+		for i, e := range two {
+			if e.Node == "1" {
+				two[i].Start = head * e.Pull
+			}
+		}
+		e := estimateFrom(t, 64, Use{}, timedRuns("podman", 1, 10e6, ""), two)
+		if !strings.Contains(fmt.Sprint(e.Notes), "delivered 20.0 MB/s in the model's data; its limit was not reached") {
+			t.Errorf("with a head start of %g pulls: %q", head, e.Notes)
 		}
 	}
-	e := estimateFrom(t, 64, Use{}, timedRuns("podman", 1, 10e6, ""), two)
-	if !strings.Contains(fmt.Sprint(e.Notes), "its limit was not reached") {
+}
+
+// Each node's link has 5 MB/s. One node had most of an image cached.
+func TestOneFastPullDoesNotHideSlowLinks(t *testing.T) {
+	one, four := timedRuns("skopeo-umoci", 1, 5e6, "+origin=5000000"), timedRuns("skopeo-umoci", 4, 5e6, "+origin=20000000")
+	four[len(four)-1].Pull = 1
+	e := estimateFrom(t, 4, Use{}, one, four, timedRuns(completeStart, 1, 5e6, ""))
+	if !strings.Contains(fmt.Sprint(e.Notes), "No node received more than 5.0 MB/s") {
 		t.Errorf("%q", e.Notes)
 	}
 }
@@ -417,7 +429,7 @@ func TestStaggeredPullsOnAFullLink(t *testing.T) {
 func TestAnotherImageTakesAsLongAsTheStudys(t *testing.T) {
 	for _, many := range []int{2, 3, 8, 32} {
 		one, together := timedRuns("podman", 1, 4e6, ""), timedRuns("podman", many, 4e6/float64(many), "")
-		m, err := Fit(slices.Concat(one, together), "site")
+		m, err := Fit(slices.Concat(one, together, timedRuns(lazyStart, 64, 20e6, "")), "site")
 		if err != nil {
 			t.Fatal(err)
 		}
