@@ -222,19 +222,21 @@ func (s *Scenario) fitLink() []string {
 		return nil
 	}
 	var perNode, together float64
-	var ofPulls []float64 // a download lasts as long as that of its slowest node, so the median pull may show more
+	var ofPulls []float64
 	for _, l := range m.runsFrom((*run).plain, s.Registry) {
-		ofPulls = append(ofPulls, l.Load.PerNode)
+		ofPulls, together = append(ofPulls, l.Load.PerNode), max(together, l.Load.Rate)
 		if rate := runmark.OriginRateOf(l.ID); rate > 0 {
 			perNode, together = max(perNode, rate/float64(max(1, l.Hosts))), max(together, rate)
 		}
 	}
-	if perNode == 0 {
+	if len(ofPulls) == 0 {
 		return nil
 	}
 	ofMuster := max(m.deliveries(m.fetchedAll, s.Registry)[1], m.rateBehindReads(s.Registry, 0))
-	fastest := max(perNode, ofMuster, Quantile(ofPulls, 0.75))
-	if together < 1.5*fastest || fastest >= link.Low {
+	fastest := max(perNode, ofMuster)
+	// A run's download, and muster's, can last as long as that of its slowest node. Then the median pull is faster.
+	isOfSlowNode := Quantile(ofPulls, 0.75) > 1.1*fastest
+	if together < 1.5*fastest || fastest >= link.Low || isOfSlowNode {
 		return nil
 	}
 	rates := m.deliveries((*run).plain, s.Registry)
@@ -242,6 +244,8 @@ func (s *Scenario) fitLink() []string {
 	case ofMuster > 0 && ofMuster < s.Parameters[ParamInflate].Low/2: // neither one connection nor indexing limits muster to that
 		s.Parameters.set(ParamLink, "B/s", Range{fastest / 1.1, fastest, 1.5 * fastest}, Fitted, "network rate of each node: fitted on "+m.Source)
 		return []string{fmt.Sprintf("No node received more than %.1f MB/s in the model's data, so all rows take that as its link (--link).", fastest/1e6)}
+	case perNode == 0: // no download was timed by itself, so unpacking may have been the limit
+		return nil
 	case withHalf >= saturation*seen: // the nodes have divided the registry's link
 		return nil
 	case withHalf > 0 && m.isReachedWithFewerLayers(perNode, s.Registry):

@@ -397,6 +397,14 @@ func TestStaggeredPullsDoNotSuggestAFullLink(t *testing.T) {
 	}
 }
 
+// Each node's link has 5 MB/s. podman does not time its download by itself, but four nodes show that the registry is not the limit.
+func TestSlowLinksShowWithoutTimedDownloads(t *testing.T) {
+	e := estimateFrom(t, 4, Use{}, timedRuns("podman", 1, 4.5e6, ""), timedRuns("podman", 4, 4e6, ""), timedRuns(completeStart, 1, 5e6, ""))
+	if !strings.Contains(fmt.Sprint(e.Notes), "No node received more than 5.0 MB/s") {
+		t.Errorf("%q", e.Notes)
+	}
+}
+
 // Each node's link has 5 MB/s. One node had most of an image cached.
 func TestOneFastPullDoesNotHideSlowLinks(t *testing.T) {
 	one, four := timedRuns("skopeo-umoci", 1, 5e6, "+origin=5000000"), timedRuns("skopeo-umoci", 4, 5e6, "+origin=20000000")
