@@ -113,10 +113,10 @@ func (m *Model) deliveries(kind func(*run) bool, from string) map[int]float64 {
 }
 
 // peakRate returns the total rate of a load, given that of a lone pull or 0. Pulls that have not slowed each other down each had
-// their full rate, however briefly they overlapped.
+// their full rate. If they have hardly exceeded a lone pull together, their overlap may have been too brief to slow them.
 func (l load) peakRate(lone float64) float64 {
-	if lone > 0 && l.PerNode >= 0.9*lone {
-		return float64(l.Pulls) * l.PerNode
+	if lone > 0 && l.PerNode >= 0.9*lone && l.Rate >= 1.2*lone {
+		return min(float64(l.Pulls)*l.PerNode, 2*l.Rate) // the median pull may have run outside the peak
 	}
 	return l.Rate
 }
@@ -222,24 +222,24 @@ func (s *Scenario) fitLink() []string {
 		return nil
 	}
 	var perNode, together float64
-	var ofPulls []float64
 	for _, l := range m.runsFrom((*run).plain, s.Registry) {
-		ofPulls, together = append(ofPulls, l.Load.PerNode), max(together, l.Load.Rate)
 		if rate := runmark.OriginRateOf(l.ID); rate > 0 {
 			perNode, together = max(perNode, rate/float64(max(1, l.Hosts))), max(together, rate)
 		}
 	}
-	if len(ofPulls) == 0 {
-		return nil
+	rates := m.deliveries((*run).plain, s.Registry)
+	for pulls, rate := range rates {
+		if pulls > 1 {
+			together = max(together, rate)
+		}
 	}
 	ofMuster := max(m.deliveries(m.fetchedAll, s.Registry)[1], m.rateBehindReads(s.Registry, 0))
 	fastest := max(perNode, ofMuster)
 	// A run's download, and muster's, can last as long as that of its slowest node. Then the median pull is faster.
-	isOfSlowNode := Quantile(ofPulls, 0.75) > 1.1*fastest
-	if together < 1.5*fastest || fastest >= link.Low || isOfSlowNode {
+	isOfSlowNode := m.rateOfMedianPull(s.Registry) > 1.1*fastest
+	if len(rates) == 0 || together < 1.5*fastest || fastest >= link.Low || isOfSlowNode {
 		return nil
 	}
-	rates := m.deliveries((*run).plain, s.Registry)
 	switch seen, withHalf := highestRates(rates); {
 	case ofMuster > 0 && ofMuster < s.Parameters[ParamInflate].Low/2: // neither one connection nor indexing limits muster to that
 		s.Parameters.set(ParamLink, "B/s", Range{fastest / 1.1, fastest, 1.5 * fastest}, Fitted, "network rate of each node: fitted on "+m.Source)
@@ -254,6 +254,18 @@ func (s *Scenario) fitLink() []string {
 	}
 	return []string{fmt.Sprintf("No node downloaded faster than %.1f MB/s in the model's data. If that is its link, muster is slower than shown; "+
 		"give --link, or add a study with muster-complete.", fastest/1e6)}
+}
+
+// rateOfMedianPull returns the rate of the median node's plain pull, with the number of simultaneous pulls at which that is highest.
+func (m *Model) rateOfMedianPull(from string) (rate float64) {
+	samples := map[int][]float64{}
+	for _, l := range m.runsFrom((*run).plain, from) {
+		samples[l.Load.Pulls] = append(samples[l.Load.Pulls], l.Load.PerNode)
+	}
+	for _, all := range samples {
+		rate = max(rate, median(all))
+	}
+	return rate
 }
 
 // isReachedWithFewerLayers reports whether nodes downloaded at about a rate with different numbers of layers. A limit on each of the

@@ -405,6 +405,22 @@ func TestSlowLinksShowWithoutTimedDownloads(t *testing.T) {
 	}
 }
 
+func TestLinksAreNotSlowWithoutEvidence(t *testing.T) {
+	partlyCached := timedRuns("podman", 1, 20e6, "cached")[2:]
+	var contended []Event
+	for _, nodes := range []int{1, 4, 8, 16, 32} {
+		contended = append(contended, timedRuns("podman", nodes, 40e6/float64(nodes), "")...)
+	}
+	for name, events := range map[string][]Event{
+		"one fast lone pull":            slices.Concat(timedRuns("podman", 1, 4.5e6, ""), partlyCached, timedRuns(completeStart, 1, 5e6, "")),
+		"muster waited for a slow node": slices.Concat(contended, timedRuns(completeStart, 4, 12e6, "")),
+	} {
+		if e := estimateFrom(t, 4, Use{}, events); strings.Contains(fmt.Sprint(e.Notes), "--link") {
+			t.Errorf("%s: %q", name, e.Notes)
+		}
+	}
+}
+
 // Each node's link has 5 MB/s. One node had most of an image cached.
 func TestOneFastPullDoesNotHideSlowLinks(t *testing.T) {
 	one, four := timedRuns("skopeo-umoci", 1, 5e6, "+origin=5000000"), timedRuns("skopeo-umoci", 4, 5e6, "+origin=20000000")
@@ -417,7 +433,7 @@ func TestOneFastPullDoesNotHideSlowLinks(t *testing.T) {
 
 // A link of 10 MB/s is always full. The first node has it to itself until the second starts, and then they divide it evenly.
 func TestStaggeredPullsOnAFullLink(t *testing.T) {
-	for _, head := range []float64{0.1, 0.25, 0.5, 0.75} {
+	for _, head := range []float64{0.1, 0.25, 0.5, 0.75, 0.9} {
 		two := timedRuns("podman", 2, 10e6, "")
 		for i, e := range two {
 			two[i].Pull = (2 - head) * e.Pull
