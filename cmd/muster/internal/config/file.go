@@ -66,7 +66,7 @@ func onlyDocument(text []byte, tolerate tolerance) (*yaml.Node, error) {
 		case root == nil:
 			root = doc.Content[0]
 		case !isNull(doc.Content[0]):
-			return root, tolerate(fmt.Errorf("line %d: a second YAML document begins; remove the --- and merge its sections into the first", doc.Line))
+			return root, tolerate(fmt.Errorf("line %d: a second YAML document begins; remove the --- and merge its keys into the first", doc.Line))
 		}
 	}
 }

@@ -195,14 +195,14 @@ func sourceName(c cmdline.Command) string {
 // other names unchanged.
 func withoutTransport(name string) string {
 	transport, rest, _ := strings.Cut(name, ":")
-	if !slices.Contains([]string{"docker-archive", "oci-archive", "oci-sif", "oci"}, transport) {
-		return name
-	}
-	if transport == "oci-sif" { // has no tags
+	switch transport {
+	case "oci-sif":
 		return rest
+	case "docker-archive", "oci-archive", "oci":
+		path, _, _ := strings.Cut(strings.TrimPrefix(rest, "//"), ":") // a tag may follow
+		return path
 	}
-	path, _, _ := strings.Cut(strings.TrimPrefix(rest, "//"), ":") // a tag may follow
-	return path
+	return name
 }
 
 // An unavailableImage is as final as the refusal that it wraps, but the user is told what is wrong with the image.

@@ -55,7 +55,7 @@ func readParameters(file string) (p parameters, err error) {
 		return p, invalid(file, "%s: a parameter file is YAML with uri, sizes, layers and iterations", err)
 	}
 	if err := v.UnmarshalExact(&p); err != nil {
-		return p, invalid(file, "%s: accepted are uri, sizes (total), layers (exact, or min and max) and iterations", err)
+		return p, invalid(file, "%s: accepted are uri, sizes: [{total: SIZE}], layers: [{exact: N}] or [{min: N, max: N}], and iterations", err)
 	}
 	if p.URI = strings.TrimSpace(p.URI); p.URI == "" {
 		return p, invalid(file, "no uri: the repository that the images are pushed to, such as registry.example.org/study")
@@ -85,6 +85,7 @@ func readParameters(file string) (p parameters, err error) {
 	if len(p.Sizes)*len(counts) > maxStudyImages {
 		return p, invalid(file, "%d images; accepted are %d", len(p.Sizes)*len(counts), maxStudyImages)
 	}
+	listed := map[string]bool{}
 	for _, s := range p.Sizes {
 		total, err := units.ParseSize(s.Total)
 		if err != nil {
@@ -94,7 +95,10 @@ func readParameters(file string) (p parameters, err error) {
 			if total < float64(n*minLayerBytes) || total > maxStudyBytes {
 				return p, invalid(file, "total of %.0f bytes in %d layers; accepted are %d bytes per layer to 1 TiB in all", total, n, minLayerBytes)
 			}
-			p.combinations = append(p.combinations, testImage{Bytes: int64(total), Layers: n, ref: fmt.Sprintf("%s:%d-bytes-%d-layers", p.URI, int64(total), n)})
+			if ref := fmt.Sprintf("%s:%d-bytes-%d-layers", p.URI, int64(total), n); !listed[ref] {
+				listed[ref] = true
+				p.combinations = append(p.combinations, testImage{Bytes: int64(total), Layers: n, ref: ref})
+			}
 		}
 	}
 	return p, nil
