@@ -186,6 +186,8 @@ type piece struct {
 
 	// Seconds that the model predicts, or 0: a plain pull, the same on at most studyNodes hosts, muster's first pull.
 	pull, smallPull, staged float64
+	// stagedSpread is the time of the slowest host ÷ that of the median in the model's first pulls, or 0 if they do not show it.
+	stagedSpread float64
 	// unlimited is a plain pull without the limit of a site's registry, or 0 if that has none.
 	unlimited float64
 	// unrelieved is a plain pull if the nodes, and not the registry, have limited the site's pulls. It is 0 if they have not.
@@ -234,7 +236,7 @@ func Estimate(s Scenario) (Estimation, error) {
 	ps := s.pieces()
 	e := Estimation{Hosts: s.Hosts, Notes: s.predict(ps)}
 	if len(pulled(ps)) > 0 {
-		e.Notes = slices.Concat(e.Notes, s.fitRegistry(), s.fitLink())
+		e.Notes = slices.Concat(e.Notes, s.fitRegistry(), s.fitLink(), s.fitSlowLink(), s.Model.contentionNotes())
 		e.Notes = append(e.Notes, s.applyGivenRate(pulled(ps))...)
 	}
 	for i, p := range ps {

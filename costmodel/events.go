@@ -209,12 +209,13 @@ func WriteEvents(w io.Writer, events []Event) error {
 }
 
 // Usable drops the events that say nothing: pulls of layers that the cluster had already or that shared their host with others, and
-// kubelet's events for pulls that muster has reported too.
+// kubelet's events for pulls that muster has reported too. If enough remain, it also drops muster's runs that shared their registry.
 func Usable(events []Event) []Event {
-	return slices.DeleteFunc(withoutDuplicates(events), func(e Event) bool {
-		return e.cached() || e.isDelayed() || strings.HasSuffix(e.Run, runmark.FromPeers)
-	})
+	usable := slices.DeleteFunc(withoutDuplicates(events), func(e Event) bool { return e.cached() || e.isDelayed() || e.isFromPeers() })
+	return withoutContention(usable, contended(events))
 }
+
+func (e Event) isFromPeers() bool { return strings.HasSuffix(e.Run, runmark.FromPeers) }
 
 // isDelayed reports whether an event's time includes more than one undisturbed start.
 func (e Event) isDelayed() bool {

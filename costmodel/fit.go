@@ -23,6 +23,9 @@ const (
 	realPull   = 200e6 // compressed bytes from where on a rate is a rate
 )
 
+// fewestRuns is how many runs a fit needs.
+const fewestRuns = 3
+
 // fewestCompared is how many hosts a run needs to show slow ones. The median of two says nothing of either.
 const fewestCompared = 3
 
@@ -34,7 +37,7 @@ func Fit(events []Event, source string) (*Model, error) {
 	if err != nil {
 		return nil, err
 	}
-	if runs = newest(runs); len(runs) < 3 {
+	if runs = newest(runs); len(runs) < fewestRuns {
 		found := ""
 		for _, r := range runs {
 			found += fmt.Sprintf("; %.80q: %.3g GB in %.4g s on %.60s", r.Image, r.New/1e9, median(r.pull), strings.Join(r.hosts, ","))
@@ -47,8 +50,10 @@ func Fit(events []Event, source string) (*Model, error) {
 	m.Pull, m.Mount, m.Ramp, m.Last = map[string]Formula{}, map[string]Formula{}, map[string][2]float64{}, map[string][2]float64{}
 	m.Lazy = lazyOf(runs)
 	m.Runs = make([]learned, len(runs))
+	isContended := contended(events)
 	for i := range runs {
 		m.Runs[i].run, m.Runs[i].Load = runs[i], runs[i].observedLoad()
+		m.Runs[i].Load.IsContended = isContended[runs[i].ID]
 	}
 	if err := m.fitPulls(); err != nil {
 		return nil, err

@@ -42,7 +42,7 @@ func fitFormula(runs []*run, y []float64, mounted bool) Formula {
 		zeros = zeros && r.Content == ContentZeros
 	}
 	active := []int{0}
-	twoSizes := len(runs) == 2 && !zeros && max(runs[0].New, runs[1].New) >= 2*min(runs[0].New, runs[1].New)
+	twoSizes := len(runs) == 2 && !zeros && max(runs[0].New, runs[1].New) >= 1.5*min(runs[0].New, runs[1].New)
 	showsRate := len(runs) >= 3 || twoSizes
 	if !mounted && showsRate {
 		if zeros && unpacked {

@@ -106,9 +106,12 @@ func (s stage) startup() float64 { return s.newBytes * min(1, s.v[ParamTouched]+
 // indexed is a start with a published index. A profile lists a share of the start-up set. The rest is fetched miss by
 // miss, until the background fetch has completed the image.
 func (s stage) indexed(profiled float64) start {
-	misses := s.newBytes * s.v[ParamTouched] * (1 - profiled) / missBytes
-	missRate := min(s.v[ParamResponse], s.v[ParamOrigin]/float64(1+backgroundRequests*s.seeds())) // one request's share of a full link
-	onDemand := s.transfer(s.startup(), true, false) + misses*(s.v[ParamLatency]+missBytes/missRate)
+	missed := s.newBytes * s.v[ParamTouched] * (1 - profiled)
+	// A node's own background requests give way to its reads. Those of the other seeds share the registry, and their data the link.
+	others := float64(s.seeds() - 1)
+	missRate := min(s.v[ParamResponse], s.v[ParamOrigin]/(1+backgroundRequests*others), s.v[ParamLink]/(1+others))
+	listed := math.Hypot(s.network(s.startup()-missed, true), s.local(s.startup(), false))
+	onDemand := listed + missed/missBytes*s.v[ParamLatency] + missed/missRate
 	whole := math.Hypot(s.network(s.newBytes, true), s.local(s.newBytes, false)+s.read()) - s.read() // the program reads meanwhile
 	return start{
 		seconds: s.fixed() + indexRequests*s.v[ParamLatency] + min(onDemand, whole),

@@ -62,8 +62,9 @@ const (
 	ParamProfiled    = "profiled"
 	ParamMetadata    = "metadata-rate"
 
-	// Present only with a model of muster's own reports.
+	// Present only with a site's model.
 	paramSiteMount = "site-mount"
+	paramSlowLink  = "slow-link"
 )
 
 func (p Parameters) set(name, unit string, r Range, origin, note string) {

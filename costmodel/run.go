@@ -194,7 +194,7 @@ func (l lazy) mounts(r *run) bool {
 	switch {
 	case r.isLazy():
 		return true
-	case r.isUnindexed(), r.waitedInReads(): // for all of the image
+	case r.isUnindexed(), r.waitedInReads(), strings.HasSuffix(r.ID, runmark.Whole): // for all of the image
 		return false
 	}
 	if m, ok := l.Mounted[r.Image]; ok {

@@ -1,7 +1,6 @@
 package costmodel
 
 import (
-	"cmp"
 	"fmt"
 	"maps"
 	"math"
@@ -10,67 +9,6 @@ import (
 
 	"github.com/muster-hpc/muster/internal/runmark"
 )
-
-// A load is what a run has asked of its registry.
-type load struct {
-	Pulls int     `json:"pulls"` // at the same time
-	Rate  float64 `json:"rate"`  // B/s of these together
-	// PerNode is the rate of the median node's plain pull in B/s, including its unpacking.
-	PerNode float64 `json:"per_node,omitempty"`
-}
-
-// observedLoad needs the observed part of a run. With muster, all hosts share one pull.
-func (r *run) observedLoad() load {
-	ends := make([]float64, len(r.pull))
-	for i := range ends {
-		ends[i] = r.start[i] + r.pull[i]
-	}
-	slices.Sort(ends)
-	pulls, peak := 1, 0.0
-	for i, start := range slices.Sorted(slices.Values(r.start)) {
-		ended, _ := slices.BinarySearch(ends, start+startGrain)
-		if i+1-ended > pulls {
-			pulls, peak = i+1-ended, start
-		}
-	}
-	l := r.loadOf(pulls, median(r.pull))
-	if l.Pulls > 1 {
-		l.Rate = min(l.Rate, r.rateFrom(peak))
-	}
-	if r.plain() {
-		l.PerNode = r.New / median(r.pull)
-	}
-	if r.waitedInReads() { // its download began before its reads
-		l.Rate = min(l.Rate, runmark.OriginRateOf(r.ID))
-	}
-	return l
-}
-
-// rateFrom returns the highest rate at which the pulls that are running at some time then finish. If they divide a link unevenly, the
-// median pull suggests more than the link has. A pull that started earlier counts with the share of its time that remains.
-func (r *run) rateFrom(peak float64) (rate float64) {
-	type rest struct{ seconds, bytes float64 }
-	var remaining []rest
-	for i, start := range r.start {
-		if end := start + r.pull[i]; start <= peak && end >= peak+startGrain {
-			remaining = append(remaining, rest{end - peak, r.New * (end - peak) / r.pull[i]})
-		}
-	}
-	slices.SortFunc(remaining, func(a, b rest) int { return cmp.Compare(a.seconds, b.seconds) })
-	var bytes float64
-	for _, p := range remaining {
-		bytes += p.bytes
-		rate = max(rate, bytes/p.seconds)
-	}
-	return rate
-}
-
-func (r *run) loadOf(pulls int, seconds float64) load {
-	if byMuster(r.Strategy) {
-		pulls = 1
-	}
-	return load{Pulls: pulls, Rate: float64(pulls) * r.New / seconds}
-}
 
 // runsFrom returns the runs of some kind from a registry. If the model has none from there, all count.
 func (m *Model) runsFrom(kind func(*run) bool, from string) []learned {
@@ -110,15 +48,6 @@ func (m *Model) deliveries(kind func(*run) bool, from string) map[int]float64 {
 		rates[pulls] = Quantile(all, 0.75) // The fastest runs may have had layers cached.
 	}
 	return rates
-}
-
-// peakRate returns the total rate of a load, given that of a lone pull or 0. Pulls that have not slowed each other down each had
-// their full rate. If they have hardly exceeded a lone pull together, their overlap may have been too brief to slow them.
-func (l load) peakRate(lone float64) float64 {
-	if lone > 0 && l.PerNode >= 0.9*lone && l.Rate >= 1.2*lone {
-		return min(float64(l.Pulls)*l.PerNode, 2*l.Rate) // the median pull may have run outside the peak
-	}
-	return l.Rate
 }
 
 // rateBehindReads returns the registry's rate in lazy starts that have waited for it, but at least proven. Without any, it returns 0.
@@ -213,71 +142,6 @@ func (s *Scenario) fitRegistry() []string {
 			"add a study with skopeo-umoci or muster-complete, which time the download alone.")
 	}
 	return notes
-}
-
-// fitLink takes the fastest download of a single node as a bound of the nodes' link, if more nodes together got more. It returns notes.
-func (s *Scenario) fitLink() []string {
-	m, link := s.Model, s.Parameters[ParamLink]
-	if m == nil || m == Study() || link.Origin != Assumed {
-		return nil
-	}
-	var perNode, together float64
-	for _, l := range m.runsFrom((*run).plain, s.Registry) {
-		if rate := runmark.OriginRateOf(l.ID); rate > 0 {
-			perNode, together = max(perNode, rate/float64(max(1, l.Hosts))), max(together, rate)
-		}
-	}
-	rates := m.deliveries((*run).plain, s.Registry)
-	for pulls, rate := range rates {
-		if pulls > 1 {
-			together = max(together, rate)
-		}
-	}
-	ofMuster := max(m.deliveries(m.fetchedAll, s.Registry)[1], m.rateBehindReads(s.Registry, 0))
-	fastest := max(perNode, ofMuster)
-	// A run's download, and muster's, can last as long as that of its slowest node. Then the median pull is faster.
-	isOfSlowNode := m.rateOfMedianPull(s.Registry) > 1.1*fastest
-	if len(rates) == 0 || together < 1.5*fastest || fastest >= link.Low || isOfSlowNode {
-		return nil
-	}
-	switch seen, withHalf := highestRates(rates); {
-	case ofMuster > 0 && ofMuster < s.Parameters[ParamInflate].Low/2: // neither one connection nor indexing limits muster to that
-		s.Parameters.set(ParamLink, "B/s", Range{fastest / 1.1, fastest, 1.5 * fastest}, Fitted, "network rate of each node: fitted on "+m.Source)
-		return []string{fmt.Sprintf("No node received more than %.1f MB/s in the model's data, so all rows take that as its link (--link).", fastest/1e6)}
-	case perNode == 0: // no download was timed by itself, so unpacking may have been the limit
-		return nil
-	case withHalf >= saturation*seen: // the nodes have divided the registry's link
-		return nil
-	case withHalf > 0 && m.isReachedWithFewerLayers(perNode, s.Registry):
-		link.Low = fastest
-		s.Parameters[ParamLink] = link
-	}
-	return []string{fmt.Sprintf("No node downloaded faster than %.1f MB/s in the model's data. If that is its link, muster is slower than shown; "+
-		"give --link, or add a study with muster-complete.", fastest/1e6)}
-}
-
-// rateOfMedianPull returns the rate of the median node's plain pull, with the number of simultaneous pulls at which that is highest.
-func (m *Model) rateOfMedianPull(from string) (rate float64) {
-	samples := map[int][]float64{}
-	for _, l := range m.runsFrom((*run).plain, from) {
-		samples[l.Load.Pulls] = append(samples[l.Load.Pulls], l.Load.PerNode)
-	}
-	for _, all := range samples {
-		rate = max(rate, median(all))
-	}
-	return rate
-}
-
-// isReachedWithFewerLayers reports whether nodes downloaded at about a rate with different numbers of layers. A limit on each of the
-// registry's responses does not explain that rate then.
-func (m *Model) isReachedWithFewerLayers(rate float64, registry string) bool {
-	var layers []float64
-	for _, l := range m.runsFrom((*run).plain, registry) {
-		if l.Layers > 0 && runmark.OriginRateOf(l.ID)/float64(max(1, l.Hosts)) >= saturation*rate {
-			layers = append(layers, l.Layers)
-		}
-	}
-	return len(layers) > 0 && 2*slices.Min(layers) <= slices.Max(layers)
 }
 
 // fetchedAll reports whether muster downloaded the whole image during a run, so that its time shows a rate.

@@ -345,28 +345,6 @@ func estimateFrom(t *testing.T, hosts int, use Use, events ...[]Event) Estimatio
 	return e
 }
 
-// Each node's link has 5 MB/s, so 40 MB need 8 s with muster too.
-func TestSlowLinksBoundMuster(t *testing.T) {
-	one, four := timedRuns("skopeo-umoci", 1, 5e6, "+origin=5000000"), timedRuns("skopeo-umoci", 4, 5e6, "+origin=20000000")
-	e := estimateFrom(t, 4, Use{}, one, four)
-	if got := e.Outcome(StrategyFirst).Median; got.High > 3*got.Low || !strings.Contains(fmt.Sprint(e.Notes), "--link") {
-		t.Errorf("if each response may be limited instead: %+v, %q", got, e.Notes)
-	}
-	for i := range one {
-		one[i].Layers = float64(i + 1)
-	}
-	e = estimateFrom(t, 4, Use{}, one, four)
-	if got := e.Outcome(StrategyFirst).Median; got.High < 8 || !strings.Contains(fmt.Sprint(e.Notes), "--link") {
-		t.Errorf("%+v, %q", got, e.Notes)
-	}
-	e = estimateFrom(t, 1, Use{}, four, timedRuns(completeStart, 4, 5e6, ""))
-	for _, name := range []string{StrategyRegistry, StrategyFirst} {
-		if got := e.Outcome(name).Median.Mid; got < 7.9 || got > 9 {
-			t.Errorf("%s takes %g s", name, got)
-		}
-	}
-}
-
 // Three nodes divide a link of 10 MB/s unevenly: two have 4 MB/s each, and the third gets all of it once they are done.
 func TestUnevenPullsDoNotRaiseTheRegistrysRate(t *testing.T) {
 	three := timedRuns("podman", 3, 4e6, "")
@@ -397,40 +375,6 @@ func TestStaggeredPullsDoNotSuggestAFullLink(t *testing.T) {
 	}
 }
 
-// Each node's link has 5 MB/s. podman does not time its download by itself, but four nodes show that the registry is not the limit.
-func TestSlowLinksShowWithoutTimedDownloads(t *testing.T) {
-	e := estimateFrom(t, 4, Use{}, timedRuns("podman", 1, 4.5e6, ""), timedRuns("podman", 4, 4e6, ""), timedRuns(completeStart, 1, 5e6, ""))
-	if !strings.Contains(fmt.Sprint(e.Notes), "No node received more than 5.0 MB/s") {
-		t.Errorf("%q", e.Notes)
-	}
-}
-
-func TestLinksAreNotSlowWithoutEvidence(t *testing.T) {
-	partlyCached := timedRuns("podman", 1, 20e6, "cached")[2:]
-	var contended []Event
-	for _, nodes := range []int{1, 4, 8, 16, 32} {
-		contended = append(contended, timedRuns("podman", nodes, 40e6/float64(nodes), "")...)
-	}
-	for name, events := range map[string][]Event{
-		"one fast lone pull":            slices.Concat(timedRuns("podman", 1, 4.5e6, ""), partlyCached, timedRuns(completeStart, 1, 5e6, "")),
-		"muster waited for a slow node": slices.Concat(contended, timedRuns(completeStart, 4, 12e6, "")),
-	} {
-		if e := estimateFrom(t, 4, Use{}, events); strings.Contains(fmt.Sprint(e.Notes), "--link") {
-			t.Errorf("%s: %q", name, e.Notes)
-		}
-	}
-}
-
-// Each node's link has 5 MB/s. One node had most of an image cached.
-func TestOneFastPullDoesNotHideSlowLinks(t *testing.T) {
-	one, four := timedRuns("skopeo-umoci", 1, 5e6, "+origin=5000000"), timedRuns("skopeo-umoci", 4, 5e6, "+origin=20000000")
-	four[len(four)-1].Pull = 1
-	e := estimateFrom(t, 4, Use{}, one, four, timedRuns(completeStart, 1, 5e6, ""))
-	if !strings.Contains(fmt.Sprint(e.Notes), "No node received more than 5.0 MB/s") {
-		t.Errorf("%q", e.Notes)
-	}
-}
-
 // A link of 10 MB/s is always full. The first node has it to itself until the second starts, and then they divide it evenly.
 func TestStaggeredPullsOnAFullLink(t *testing.T) {
 	for _, head := range []float64{0.1, 0.25, 0.5, 0.75, 0.9} {
@@ -442,7 +386,7 @@ func TestStaggeredPullsOnAFullLink(t *testing.T) {
 			}
 		}
 		e := estimateFrom(t, 64, Use{}, timedRuns("podman", 1, 10e6, ""), two)
-		got := e.Parameters[slices.IndexFunc(e.Parameters, func(p Parameter) bool { return p.Name == ParamOrigin })]
+		got := parameterOf(e, ParamOrigin)
 		if got.Low > 10e6 || got.High < 10e6 {
 			t.Errorf("with a head start of %g pulls, the registry's rate is %v; %q", head, got.Range, e.Notes)
 		}
@@ -464,23 +408,6 @@ func TestAnotherImageTakesAsLongAsTheStudys(t *testing.T) {
 				t.Errorf("after a study on 1 and %d nodes, %d take %.1f s, want %g", many, nodes, got, want)
 			}
 		}
-	}
-}
-
-// Two nodes get 8 MB/s each, and the third has a link of 3 MB/s. In muster's runs, the others have waited for it.
-func TestOneSlowNodeOfThree(t *testing.T) {
-	plain := timedRuns("skopeo-umoci", 3, 8e6, "+origin=9000000")
-	for i, e := range plain {
-		if e.Node == "2" {
-			plain[i].Pull = e.NewBytes / 3e6
-		}
-	}
-	e := estimateFrom(t, 3, Use{}, plain, timedRuns("muster-mounted", 3, 3e6, ""))
-	if notes := fmt.Sprint(e.Notes); strings.Contains(notes, "No node") || !strings.Contains(notes, "have slow nodes") {
-		t.Errorf("%q", e.Notes)
-	}
-	if got, want := e.Outcome(StrategyRegistry).Slowest, 40.0/3; got.Low > want || got.High < want {
-		t.Errorf("the slowest pull takes %+v, want %.1f s", got, want)
 	}
 }
 

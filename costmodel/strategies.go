@@ -200,7 +200,7 @@ func (s *Scenario) evaluate(strategy string, images []piece, v values) figures {
 			}
 		}
 		t.seconds += float64(p.use.Repeats) * stage{p, v, s.Plan}.repeat(strategy)
-		slowest := t.seconds*Spread{SlowShare: s.Slow}.Slowest(p.hosts, max(1, v[ParamSlow])) + ramp*float64(p.hosts)
+		slowest := s.slowest(strategy, p, t, v) + ramp*float64(p.hosts)
 		f.median += t.seconds
 		f.slowest += slowest
 		f.egress += t.egress
@@ -208,6 +208,19 @@ func (s *Scenario) evaluate(strategy string, images []piece, v values) figures {
 		f.steps = append(f.steps, slowest)
 	}
 	return f
+}
+
+// slowest returns the time of the slowest host for a start of the median one.
+func (s *Scenario) slowest(strategy string, p piece, t start, v values) float64 {
+	ratio := v[ParamSlow]
+	if byMuster(strategy) && p.stagedSpread > 0 && s.Parameters[ParamSlow].Origin != Given {
+		ratio = min(ratio, p.stagedSpread) // the measured time includes what the other hosts have waited for slow ones
+	}
+	seconds := t.seconds * Spread{SlowShare: s.Slow}.Slowest(p.hosts, max(1, ratio))
+	if byMuster(strategy) && p.hosts > 1 && s.Slow > 0 {
+		seconds = max(seconds, over(t.egress, v[paramSlowLink]))
+	}
+	return seconds
 }
 
 // predict fills in the times that the model has data for, and returns notes on extrapolation.
@@ -222,7 +235,7 @@ func (s *Scenario) predict(images []piece) (notes []string) {
 	for i, p := range images {
 		images[i].pull, images[i].smallPull = plain.seconds(p, p.pullers()), plain.seconds(p, min(p.pullers(), studyNodes))
 		images[i].pullConverts = plain.includesConversion(p)
-		images[i].staged = staged.seconds(p, p.hosts)
+		images[i].staged, images[i].stagedSpread = staged.seconds(p, p.hosts), s.spreadOfMuster()
 	}
 	if len(pulled(images)) > 0 {
 		notes = s.relieve(images, plain)

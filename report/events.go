@@ -1,7 +1,6 @@
 package report
 
 import (
-	"fmt"
 	"math"
 	"slices"
 
@@ -26,7 +25,7 @@ func Events(r *Report, s Site) (events []costmodel.Event) {
 	if r.isPull {
 		strategy = "muster-" + control.PartPull
 	}
-	run := fmt.Sprintf("%s@%s", r.Stage, r.Began.UTC().Format("20060102T150405.000"))
+	run := r.Stage + runmark.Began(r.Began)
 	switch {
 	case r.wasDisrupted:
 		run += runmark.Disrupted
@@ -36,6 +35,8 @@ func Events(r *Report, s Site) (events []costmodel.Event) {
 		run += runmark.NoIndex
 	case r.isLazy && r.waitedForData && r.originRate == 0: // its time is neither a mount's nor a download's
 		run += runmark.Disrupted
+	case r.waitedForData && r.originRate == 0:
+		run += runmark.Whole
 	default:
 		if r.isLazy {
 			run += runmark.Lazy

@@ -224,6 +224,17 @@ func TestOnlyAWholeDownloadIsMarked(t *testing.T) {
 	}
 }
 
+// Reads have waited 10 s, until the download ended. No measurement shows that the registry was the limit.
+func TestReadsOfAWholeImageAreMarked(t *testing.T) {
+	r := onOneNode(t, 1, func(_ int, c *control.Record) {
+		c.State.Took, c.Waits.Reads, c.State.Bytes = second, 10*second, control.Sources{Origin: 100e6}
+		c.State.Phases = []control.Phase{{Name: control.PointResolved}, {Name: control.PointReady + string(control.Complete), Start: 11 * second, End: 11 * second}}
+	})[0]
+	if run := report.Events(r, report.Site{})[0].Run; !strings.HasSuffix(run, "+whole") {
+		t.Error(run)
+	}
+}
+
 // A script on three nodes starts a server for 10 s, while a step starts a worker on the second node.
 func TestNodeWithItsOwnStartIsNotIdle(t *testing.T) {
 	stage, hosts := stageOf(2)

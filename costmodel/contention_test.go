@@ -1,0 +1,42 @@
+package costmodel
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+	"testing"
+)
+
+// reportedJobs are four jobs on one node each that download 40 MB. They begin some minutes apart, from the given hour on.
+func reportedJobs(hour, minutesApart int, seconds float64, image func(int) string) (events []Event) {
+	for i := range 4 {
+		events = append(events, Event{
+			Run:      fmt.Sprintf("slurm-%d/0@20270105T%02d%02d00.%03d+no-index", i, hour, i*minutesApart, i),
+			Strategy: "muster-mounted", Image: image(i), Content: ContentApp,
+			TotalBytes: 40e6, NewBytes: 40e6, ClusterNodes: 1, Node: itoa(i), Pull: seconds,
+		})
+	}
+	return events
+}
+
+// The registry sends 10 MB/s. Four members of an array have each had a quarter of that.
+func TestSimultaneousJobsAreNoLonePulls(t *testing.T) {
+	own := func(i int) string { return fmt.Sprint("localhost:5000/app:", i) }
+	alone, array := reportedJobs(8, 1, 4, own), slices.Concat(reportedJobs(9, 0, 16, own), reportedJobs(10, 0, 16, own))
+	const warning = "downloaded at the same time"
+	e := estimateFrom(t, 1, Use{}, alone, array)
+	if got := e.Outcome(StrategyFirst).Median.Mid; got < 3.9 || got > 4.4 || strings.Contains(fmt.Sprint(e.Notes), warning) {
+		t.Errorf("a job takes %g s; %q", got, e.Notes)
+	}
+	if e := estimateFrom(t, 1, Use{}, array); !strings.Contains(fmt.Sprint(e.Notes), warning) {
+		t.Errorf("with only the array: %q", e.Notes)
+	}
+	for name, image := range map[string]func(int) string{
+		"one image":        func(int) string { return own(0) },
+		"other registries": func(i int) string { return fmt.Sprint("localhost:500", i, "/app:1") },
+	} {
+		if got := Usable(slices.Concat(alone, reportedJobs(9, 0, 4, image))); len(got) != 8 {
+			t.Errorf("%s: %d of 8 events are usable", name, len(got))
+		}
+	}
+}

@@ -1,0 +1,129 @@
+package costmodel
+
+import (
+	"fmt"
+	"maps"
+	"math"
+	"slices"
+
+	"github.com/muster-hpc/muster/internal/runmark"
+)
+
+// spareCapacity is how many times a node's rate the registry must have delivered, to show that it has not limited that node.
+const spareCapacity = 1.5
+
+// plainRates are the highest rates that a site's plain pulls show, in B/s.
+type plainRates struct {
+	perNode, together float64
+	// isDownload is set if unpacking does not explain perNode.
+	isDownload bool
+	// scales is set if more nodes together got clearly more than the fewest.
+	scales bool
+}
+
+// plainRates reports false if the model has no plain pulls.
+func (m *Model) plainRates(from string) (r plainRates, ok bool) {
+	totals := m.deliveries((*run).plain, from)
+	if len(totals) == 0 {
+		return r, false
+	}
+	var timed float64
+	converts := true
+	medians := map[int][]float64{}
+	for _, l := range m.runsFrom((*run).plain, from) {
+		medians[l.Load.Pulls] = append(medians[l.Load.Pulls], l.Load.PerNode)
+		download := runmark.OriginRateOf(l.ID)
+		timed, r.together = max(timed, download/float64(max(1, l.Hosts))), max(r.together, download)
+		converts = converts && l.Strategy == apptainerPull
+	}
+	r.perNode = timed
+	for _, rates := range medians {
+		r.perNode = max(r.perNode, median(rates))
+	}
+	for pulls, total := range totals {
+		if pulls > 1 {
+			r.together = max(r.together, total)
+		}
+	}
+	isTooSlowForUnpacking := r.perNode < StudyRate.Low/2 && !converts
+	r.isDownload = timed > 0 || isTooSlowForUnpacking
+	r.scales = r.together >= spareCapacity*totals[slices.Min(slices.Collect(maps.Keys(totals)))]
+	return r, true
+}
+
+// fitLink replaces the assumed link if a site's nodes have downloaded more slowly than their registry can send. It returns notes.
+func (s *Scenario) fitLink() []string {
+	m, assumed := s.Model, s.Parameters[ParamLink]
+	if m == nil || m == Study() || assumed.Origin != Assumed {
+		return nil
+	}
+	plain, hasPlain := m.plainRates(s.Registry)
+	ofMuster := max(m.deliveries(m.fetchedAll, s.Registry)[1], m.rateBehindReads(s.Registry, 0))
+	fastest := max(plain.perNode, ofMuster)
+	if fastest == 0 || fastest >= assumed.Low {
+		return nil
+	}
+	showsMuster := ofMuster >= saturation*fastest && m.rateOfSlowNodes(s.Registry) == 0 // otherwise it may have waited for those
+	showsDownloads := plain.isDownload && plain.scales
+	link, advice := assumed.Range, ""
+	switch {
+	case !hasPlain:
+		advice = " If a node's link was that slow, and not the registry, plain pulls are faster than shown; add a study with them."
+	case plain.together < spareCapacity*fastest:
+	case showsMuster && fastest < s.Parameters[ParamInflate].Low/2: // neither one connection nor indexing limits muster to that
+		link = Range{fastest / 1.1, fastest, 1.5 * fastest}
+	case showsMuster, showsDownloads: // The limit is the link, or else that of a response or of the CPU.
+		link.Low, link.Mid = fastest/1.1, math.Sqrt(fastest*min(plain.together, assumed.Mid))
+	}
+	if hasPlain && ofMuster == 0 && plain.together >= spareCapacity*fastest {
+		advice = " A study with muster-complete would show whether the link is that slow."
+	}
+	if link != assumed.Range {
+		s.Parameters.set(ParamLink, "B/s", link, Fitted, "network rate of each node: fitted on "+m.Source)
+	}
+	return []string{fmt.Sprintf("A typical node received at most %.1f MB/s in the model's data. All rows assume a link of %.1f MB/s (--link).%s",
+		fastest/1e6, link.Mid/1e6, advice)}
+}
+
+// rateOfSlowNodes returns the rate of the plain pulls of nodes that are repeatedly slow by themselves, or 0.
+func (m *Model) rateOfSlowNodes(from string) float64 {
+	var rates []float64
+	for _, l := range m.runsFrom((*run).plain, from) {
+		// An unequal share of the registry delays a node by at most the time of one pull at the registry's whole rate.
+		if l.Hosts >= fewestCompared && l.Load.Slowest > 0 && 1/l.Load.Slowest-1/l.Load.PerNode > 1/l.Load.Rate {
+			rates = append(rates, l.Load.Slowest)
+		}
+	}
+	if len(m.Slow) == 0 || len(rates) == 0 {
+		return 0
+	}
+	return Quantile(rates, 0.75) // Fixed costs lower the rate of small pulls.
+}
+
+// fitSlowLink extends muster's ranges to the time of slow nodes' plain pulls, as the reason may be their link. It returns notes.
+func (s *Scenario) fitSlowLink() []string {
+	m := s.Model
+	if m == nil || m == Study() || s.Parameters[ParamSlow].Origin == Given {
+		return nil
+	}
+	rate := m.rateOfSlowNodes(s.Registry)
+	if rate == 0 {
+		return nil
+	}
+	link := max(rate, s.Parameters[ParamLink].High)
+	s.Parameters.set(paramSlowLink, "B/s", Range{rate, link, link}, Fitted, "network rate of slow nodes: fitted on "+m.Source)
+	return []string{fmt.Sprintf("Slow nodes pulled only %.1f MB/s. If their links are the reason, expect the upper ends of muster's ranges.", rate/1e6)}
+}
+
+// spreadOfMuster returns the highest ratio of the slowest node's time to the median's in the model's first pulls, or 0.
+func (s *Scenario) spreadOfMuster() (ratio float64) {
+	if s.Model == nil {
+		return 0
+	}
+	for _, l := range s.Model.runsFrom(s.Model.staged, s.Registry) {
+		if l.Hosts >= fewestCompared {
+			ratio = max(ratio, over(l.Load.PerNode, l.Load.Slowest))
+		}
+	}
+	return ratio
+}

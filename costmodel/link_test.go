@@ -1,0 +1,119 @@
+package costmodel
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+	"testing"
+)
+
+func parameterOf(e Estimation, name string) Parameter {
+	return e.Parameters[slices.IndexFunc(e.Parameters, func(p Parameter) bool { return p.Name == name })]
+}
+
+// Each node's link has 5 MB/s, so 40 MB need 8 s with muster too. Plain pulls alone cannot tell that from a limit on each response.
+func TestSlowLinksAreWithinMustersRange(t *testing.T) {
+	for name, events := range map[string][]Event{
+		"timed":   slices.Concat(timedRuns("skopeo-umoci", 1, 5e6, "+origin=5000000"), timedRuns("skopeo-umoci", 4, 5e6, "+origin=20000000")),
+		"untimed": slices.Concat(timedRuns("podman", 1, 4.5e6, ""), timedRuns("podman", 4, 4e6, "")),
+	} {
+		e := estimateFrom(t, 4, Use{}, events)
+		if got := e.Outcome(StrategyFirst).Median; got.Low > 4 || got.High < 8 || !strings.Contains(fmt.Sprint(e.Notes), "muster-complete would show") {
+			t.Errorf("%s: %+v, %q", name, got, e.Notes)
+		}
+	}
+}
+
+// Each node's link has 5 MB/s, and four nodes show that the registry is not the limit.
+func TestMustersRunsShowSlowLinks(t *testing.T) {
+	timed := timedRuns("skopeo-umoci", 4, 5e6, "+origin=20000000")
+	oneCached := slices.Clone(timed)
+	oneCached[len(oneCached)-1].Pull = 1
+	for name, events := range map[string][]Event{
+		"timed":                slices.Concat(timed, timedRuns(completeStart, 4, 5e6, "")),
+		"untimed":              slices.Concat(timedRuns("podman", 1, 4.5e6, ""), timedRuns("podman", 4, 4e6, ""), timedRuns(completeStart, 1, 5e6, "")),
+		"one fast pull":        slices.Concat(oneCached, timedRuns(completeStart, 1, 5e6, "")),
+		"forwarding is slower": slices.Concat(timed, timedRuns(completeStart, 4, 4e6, "")),
+	} {
+		e := estimateFrom(t, 1, Use{}, events)
+		if link := parameterOf(e, ParamLink); link.Mid != 5e6 || e.Outcome(StrategyFirst).Median.Mid < 7.9 {
+			t.Errorf("%s: the link is %v; %q", name, link.Range, e.Notes)
+		}
+	}
+}
+
+func TestLinksAreNotSlowWithoutEvidence(t *testing.T) {
+	partlyCached := timedRuns("podman", 1, 20e6, "cached")[2:]
+	var contended []Event
+	for _, nodes := range []int{1, 4, 8, 16, 32} {
+		contended = append(contended, timedRuns("podman", nodes, 40e6/float64(nodes), "")...)
+	}
+	for name, events := range map[string][]Event{
+		"one fast lone pull":            slices.Concat(timedRuns("podman", 1, 4.5e6, ""), partlyCached, timedRuns(completeStart, 1, 5e6, "")),
+		"muster waited for a slow node": slices.Concat(contended, timedRuns(completeStart, 4, 12e6, "")),
+		"one node count":                timedRuns("skopeo-umoci", 4, 5e6, "+origin=20000000"),
+		"unpacking is the limit":        slices.Concat(timedRuns("podman", 1, 30e6, ""), timedRuns("podman", 4, 30e6, "")),
+		"converting is the limit":       slices.Concat(timedRuns(apptainerPull, 1, 4e6, ""), timedRuns(apptainerPull, 4, 4e6, "")),
+		"only muster":                   timedRuns(completeStart, 4, 5e6, ""),
+	} {
+		e := estimateFrom(t, 4, Use{}, events)
+		if parameterOf(e, ParamLink).Origin != Assumed || !strings.Contains(fmt.Sprint(e.Notes), "All rows assume a link of 1250") {
+			t.Errorf("%s: %q", name, e.Notes)
+		}
+	}
+}
+
+// withSlowNode returns plain pulls of three nodes. Two get 8 MB/s each, and the third has a link of 3 MB/s.
+func withSlowNode() []Event {
+	plain := timedRuns("skopeo-umoci", 3, 8e6, "+origin=9000000")
+	for i, e := range plain {
+		if e.Node == "2" {
+			plain[i].Pull = e.NewBytes / 3e6
+		}
+	}
+	return plain
+}
+
+// In muster's runs, the others have waited for the slow node.
+func TestOneSlowNodeCountsOnce(t *testing.T) {
+	e := estimateFrom(t, 3, Use{}, withSlowNode(), timedRuns("muster-mounted", 3, 3e6, ""))
+	if parameterOf(e, ParamLink).Origin != Assumed || !strings.Contains(fmt.Sprint(e.Notes), "have slow nodes") {
+		t.Errorf("%q", e.Notes)
+	}
+	const want = 40.0 / 3
+	if got := e.Outcome(StrategyRegistry).Slowest; got.Low > want || got.High < want {
+		t.Errorf("the slowest plain pull takes %+v, want %.1f s", got, want)
+	}
+	if got := e.Outcome(StrategyFirst).Slowest.Mid; got < want/1.1 || got > 1.1*want {
+		t.Errorf("muster takes %g s, want %.1f s", got, want)
+	}
+}
+
+func TestMustersRangeCoversASlowNodesLink(t *testing.T) {
+	e := estimateFrom(t, 3, Use{}, withSlowNode(), timedRuns("skopeo-umoci", 1, 20e6, ""))
+	if got := e.Outcome(StrategyFirst).Slowest; got.High < 40.0/3 || got.Mid > 10 {
+		t.Errorf("%+v, %q", got, e.Notes)
+	}
+}
+
+// Three nodes divide a link of 10 MB/s, and the same one is always last. muster needs 4 s for one copy.
+func TestUnequalShareIsNoSlowLink(t *testing.T) {
+	three := timedRuns("podman", 3, 4e6, "")
+	for i, e := range three {
+		if e.Node == "2" {
+			three[i].Pull = 3 * e.NewBytes / 10e6
+		}
+	}
+	e := estimateFrom(t, 3, Use{}, timedRuns("podman", 1, 10e6, ""), three)
+	if got := e.Outcome(StrategyFirst).Slowest; got.High > 10 || strings.Contains(fmt.Sprint(e.Notes), "Slow nodes") {
+		t.Errorf("%+v, %q", got, e.Notes)
+	}
+}
+
+// Reads of a whole indexed image have waited 8 s for the nodes' links.
+func TestWholeReadsAreNoMountTime(t *testing.T) {
+	e := estimateFrom(t, 1, Use{}, timedRuns("muster-mounted", 4, 5e6, "+whole"))
+	if first, later := e.Outcome(StrategyFirst).Median.Mid, e.Outcome(StrategyLater).Median.Mid; first < 7.9 || later > 2.5 {
+		t.Errorf("the first pull takes %g s, and an eighth of it %g s", first, later)
+	}
+}
