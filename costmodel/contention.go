@@ -11,66 +11,84 @@ import (
 
 // A download is the time in which a run of muster's reports fetched an image from its registry.
 type download struct {
-	run, image, registry string
-	began                time.Time
-	seconds, bytes       float64
-	others               float64 // bytes of other images that the registry sent meanwhile
+	image, registry string
+	began           time.Time
+	seconds, bytes  float64
+	others          float64 // bytes of other images that the registry sent meanwhile
 }
 
-// contended returns the IDs of the reported runs that have shared their registry with downloads of other images, as the members of
-// an array do.
-func contended(events []Event) map[string]bool {
+// isContended reports whether d has shared its registry with other downloads, as the members of an array do.
+func (d *download) isContended() bool { return d.others > d.bytes/4 }
+
+// downloadsOf returns the downloads by their run's ID. It omits lazy starts that do not show how long theirs took.
+func downloadsOf(events []Event) map[string]*download {
 	byRun := map[string]*download{}
 	for _, e := range events {
 		began, isReported := runmark.BeganOf(e.Run)
-		if !isReported || e.cached() || e.isFromPeers() {
+		rate := runmark.OriginRateOf(e.Run)
+		isUntimed := strings.Contains(e.Run, runmark.Lazy) && rate == 0
+		if !isReported || isUntimed || e.cached() || e.isFromPeers() {
 			continue
 		}
 		if byRun[e.Run] == nil {
-			byRun[e.Run] = &download{run: e.Run, image: e.Image, registry: Registry(e.Image), began: began}
+			byRun[e.Run] = &download{image: e.Image, registry: Registry(e.Image), began: began}
 		}
 		d := byRun[e.Run]
-		d.seconds, d.bytes = max(d.seconds, e.Start+e.Pull), max(d.bytes, e.NewBytes)
+		d.seconds, d.bytes = max(d.seconds, e.Start+e.Pull, over(e.NewBytes, rate)), max(d.bytes, e.NewBytes)
 	}
 	all := slices.SortedFunc(maps.Values(byRun), func(a, b *download) int { return a.began.Compare(b.began) })
-	ids := map[string]bool{}
 	for i, d := range all {
 		for _, later := range all[i+1:] {
 			overlap := min(d.seconds-later.began.Sub(d.began).Seconds(), later.seconds)
 			if overlap <= 0 {
 				break
 			}
-			if later.registry == d.registry && later.image != d.image {
+			if later.image != d.image && later.registry == d.registry {
 				d.others += later.bytes * overlap / later.seconds
 				later.others += d.bytes * overlap / d.seconds
 			}
 		}
-		if d.others > d.bytes/4 {
-			ids[d.run] = true
-		}
 	}
-	return ids
+	return byRun
 }
 
-// withoutContention drops the events of some runs, unless too few whole downloads for a fit would remain.
-func withoutContention(events []Event, contended map[string]bool) []Event {
-	alone := map[string]bool{}
+// withoutContention drops each contended run for which enough uncontended ones can stand in: those from its registry, and of at least
+// half its size.
+func withoutContention(events []Event, downloads map[string]*download) []Event {
+	sizes, counted := map[string][]float64{}, map[string]bool{}
 	for _, e := range events {
-		if !contended[e.Run] && !strings.Contains(e.Run, runmark.Lazy) {
-			alone[e.Run] = true
+		if d := downloads[e.Run]; d != nil && !d.isContended() && !counted[e.Run] {
+			sizes[d.registry], counted[e.Run] = append(sizes[d.registry], d.bytes), true
 		}
 	}
-	if len(alone) < fewestRuns {
-		return events
+	for _, all := range sizes {
+		slices.Sort(all)
 	}
-	return slices.DeleteFunc(events, func(e Event) bool { return contended[e.Run] })
+	return slices.DeleteFunc(events, func(e Event) bool {
+		d := downloads[e.Run]
+		if d == nil || !d.isContended() {
+			return false
+		}
+		smaller, _ := slices.BinarySearch(sizes[d.registry], d.bytes/2)
+		return len(sizes[d.registry])-smaller >= fewestRuns
+	})
 }
 
-// contentionNotes warn of a model that had to be fitted on contended runs.
-func (m *Model) contentionNotes() []string {
-	if m == nil || !slices.ContainsFunc(m.Runs, func(l learned) bool { return l.Load.IsContended }) {
+// contentionNotes warn if much of a model's data on muster's downloads is from contended runs.
+func (s *Scenario) contentionNotes() []string {
+	if s.Model == nil {
 		return nil
 	}
-	return []string{"The model's jobs downloaded at the same time, so its rates are one job's share of the registry. " +
-		"A job by itself can be several times faster; fit three that ran alone."}
+	var all, contended int
+	for _, l := range s.Model.runsFrom(func(r *run) bool { return s.Model.staged(r) || r.waitedInReads() }, s.Registry) {
+		all++
+		if l.Load.IsContended {
+			contended++
+		}
+	}
+	if 4*contended <= all {
+		return nil
+	}
+	return []string{"Many of the model's jobs downloaded at the same time, so its rates may be one job's share of the registry. " +
+		"A job by itself can be several times faster; add three that ran alone."}
 }

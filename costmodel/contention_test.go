@@ -40,3 +40,27 @@ func TestSimultaneousJobsAreNoLonePulls(t *testing.T) {
 		}
 	}
 }
+
+func TestOnlyLikeJobsStandInForContendedOnes(t *testing.T) {
+	own := func(i int) string { return fmt.Sprint("localhost:5000/app:", i) }
+	small, elsewhere := reportedJobs(8, 1, 1, own), reportedJobs(8, 1, 4, func(int) string { return "localhost:5001/app:1" })
+	for i := range small {
+		small[i].NewBytes = 1e6
+	}
+	for name, others := range map[string][]Event{"small": small, "from elsewhere": elsewhere, "plain": timedRuns("podman", 1, 10e6, "")} {
+		if got := Usable(slices.Concat(others, reportedJobs(9, 0, 16, own))); len(got) != len(others)+4 {
+			t.Errorf("%s: %d events are usable", name, len(got))
+		}
+	}
+}
+
+func TestLazyMountsAreNoDownloads(t *testing.T) {
+	own := func(i int) string { return fmt.Sprint("localhost:5000/app:", i) }
+	together := reportedJobs(9, 0, 4, own)
+	for i := range 3 {
+		together[i].Run, together[i].Pull = strings.Replace(together[i].Run, "+no-index", "+lazy", 1), 0.5
+	}
+	if got := Usable(slices.Concat(reportedJobs(8, 1, 4, own), together)); len(got) != 8 {
+		t.Errorf("%d of 8 events are usable", len(got))
+	}
+}

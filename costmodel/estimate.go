@@ -236,7 +236,7 @@ func Estimate(s Scenario) (Estimation, error) {
 	ps := s.pieces()
 	e := Estimation{Hosts: s.Hosts, Notes: s.predict(ps)}
 	if len(pulled(ps)) > 0 {
-		e.Notes = slices.Concat(e.Notes, s.fitRegistry(), s.fitLink(), s.fitSlowLink(), s.Model.contentionNotes())
+		e.Notes = slices.Concat(e.Notes, s.fitRegistry(), s.fitLink(), s.fitSlowLink(), s.contentionNotes())
 		e.Notes = append(e.Notes, s.applyGivenRate(pulled(ps))...)
 	}
 	for i, p := range ps {

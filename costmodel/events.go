@@ -212,7 +212,7 @@ func WriteEvents(w io.Writer, events []Event) error {
 // kubelet's events for pulls that muster has reported too. If enough remain, it also drops muster's runs that shared their registry.
 func Usable(events []Event) []Event {
 	usable := slices.DeleteFunc(withoutDuplicates(events), func(e Event) bool { return e.cached() || e.isDelayed() || e.isFromPeers() })
-	return withoutContention(usable, contended(events))
+	return withoutContention(usable, downloadsOf(events))
 }
 
 func (e Event) isFromPeers() bool { return strings.HasSuffix(e.Run, runmark.FromPeers) }

@@ -50,10 +50,12 @@ func Fit(events []Event, source string) (*Model, error) {
 	m.Pull, m.Mount, m.Ramp, m.Last = map[string]Formula{}, map[string]Formula{}, map[string][2]float64{}, map[string][2]float64{}
 	m.Lazy = lazyOf(runs)
 	m.Runs = make([]learned, len(runs))
-	isContended := contended(events)
+	downloads := downloadsOf(events)
 	for i := range runs {
 		m.Runs[i].run, m.Runs[i].Load = runs[i], runs[i].observedLoad()
-		m.Runs[i].Load.IsContended = isContended[runs[i].ID]
+		if d := downloads[runs[i].ID]; d != nil {
+			m.Runs[i].Load.IsContended = d.isContended()
+		}
 	}
 	if err := m.fitPulls(); err != nil {
 		return nil, err

@@ -31,6 +31,9 @@ func (m *Model) plainRates(from string) (r plainRates, ok bool) {
 	converts := true
 	medians := map[int][]float64{}
 	for _, l := range m.runsFrom((*run).plain, from) {
+		if l.Load.PerNode == 0 { // Models of release 0.3.0 and earlier have no loads.
+			l.Load = load{Pulls: l.Hosts, PerNode: l.New / math.Exp(m.predictPull(&l.run))}
+		}
 		medians[l.Load.Pulls] = append(medians[l.Load.Pulls], l.Load.PerNode)
 		download := runmark.OriginRateOf(l.ID)
 		timed, r.together = max(timed, download/float64(max(1, l.Hosts))), max(r.together, download)
@@ -64,7 +67,7 @@ func (s *Scenario) fitLink() []string {
 		return nil
 	}
 	showsMuster := ofMuster >= saturation*fastest && m.rateOfSlowNodes(s.Registry) == 0 // otherwise it may have waited for those
-	showsDownloads := plain.isDownload && plain.scales
+	isUnusuallySlow := fastest < s.Parameters[ParamResponse].Low && plain.isDownload && plain.scales
 	link, advice := assumed.Range, ""
 	switch {
 	case !hasPlain:
@@ -72,11 +75,13 @@ func (s *Scenario) fitLink() []string {
 	case plain.together < spareCapacity*fastest:
 	case showsMuster && fastest < s.Parameters[ParamInflate].Low/2: // neither one connection nor indexing limits muster to that
 		link = Range{fastest / 1.1, fastest, 1.5 * fastest}
-	case showsMuster, showsDownloads: // The limit is the link, or else that of a response or of the CPU.
+	case showsMuster: // the limit is the link or indexing
+		link.Low = fastest / 1.1
+	case isUnusuallySlow: // the limit is the link, the disk or that of each response
 		link.Low, link.Mid = fastest/1.1, math.Sqrt(fastest*min(plain.together, assumed.Mid))
 	}
 	if hasPlain && ofMuster == 0 && plain.together >= spareCapacity*fastest {
-		advice = " A study with muster-complete would show whether the link is that slow."
+		advice = " If the link is that slow, so is muster; a study with muster-complete would show it."
 	}
 	if link != assumed.Range {
 		s.Parameters.set(ParamLink, "B/s", link, Fitted, "network rate of each node: fitted on "+m.Source)
@@ -85,16 +90,22 @@ func (s *Scenario) fitLink() []string {
 		fastest/1e6, link.Mid/1e6, advice)}
 }
 
-// rateOfSlowNodes returns the rate of the plain pulls of nodes that are repeatedly slow by themselves, or 0.
+// rateOfSlowNodes returns the rate of the plain pulls of nodes that are repeatedly far slower than the others, or 0.
 func (m *Model) rateOfSlowNodes(from string) float64 {
 	var rates []float64
+	compared := 0
 	for _, l := range m.runsFrom((*run).plain, from) {
+		if l.Hosts < fewestCompared || l.Load.Slowest == 0 {
+			continue
+		}
+		compared++
 		// An unequal share of the registry delays a node by at most the time of one pull at the registry's whole rate.
-		if l.Hosts >= fewestCompared && l.Load.Slowest > 0 && 1/l.Load.Slowest-1/l.Load.PerNode > 1/l.Load.Rate {
+		exceedsSharing := 1/l.Load.Slowest-1/l.Load.PerNode > 1/l.Load.Rate
+		if exceedsSharing && l.Load.Slowest < saturation*l.Load.PerNode {
 			rates = append(rates, l.Load.Slowest)
 		}
 	}
-	if len(m.Slow) == 0 || len(rates) == 0 {
+	if len(m.Slow) == 0 || len(rates) == 0 || 2*len(rates) < compared {
 		return 0
 	}
 	return Quantile(rates, 0.75) // Fixed costs lower the rate of small pulls.
@@ -103,7 +114,7 @@ func (m *Model) rateOfSlowNodes(from string) float64 {
 // fitSlowLink extends muster's ranges to the time of slow nodes' plain pulls, as the reason may be their link. It returns notes.
 func (s *Scenario) fitSlowLink() []string {
 	m := s.Model
-	if m == nil || m == Study() || s.Parameters[ParamSlow].Origin == Given {
+	if m == nil || m == Study() || s.Parameters[ParamSlow].Origin == Given || s.Parameters[ParamLink].Origin == Given {
 		return nil
 	}
 	rate := m.rateOfSlowNodes(s.Registry)

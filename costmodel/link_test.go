@@ -117,3 +117,43 @@ func TestWholeReadsAreNoMountTime(t *testing.T) {
 		t.Errorf("the first pull takes %g s, and an eighth of it %g s", first, later)
 	}
 }
+
+// largeRuns are like timedRuns, with images of 2.5 to 10 GB.
+func largeRuns(strategy string, nodes int, rate float64, mark string) []Event {
+	events := timedRuns(strategy, nodes, rate, mark)
+	for i := range events {
+		e := &events[i]
+		e.TotalBytes, e.NewBytes, e.Pull = 250*e.TotalBytes, 250*e.NewBytes, 250*e.Pull
+	}
+	return events
+}
+
+// The nodes have links of 10 Gbit/s.
+func TestOrdinaryLargeSitesKeepTheirLink(t *testing.T) {
+	stragglers := largeRuns("podman", 256, 30e6, "")
+	for i, e := range stragglers {
+		if e.Node == "7" {
+			stragglers[i].Pull *= 1.3
+		}
+	}
+	for name, events := range map[string][]Event{
+		"stragglers":            stragglers,
+		"one response's rate":   slices.Concat(largeRuns("skopeo-umoci", 1, 40e6, "+origin=60000000"), largeRuns("skopeo-umoci", 2, 40e6, "+origin=120000000")),
+		"indexing is the limit": slices.Concat(largeRuns("podman", 1, 30e6, ""), largeRuns("podman", 16, 30e6, ""), largeRuns(completeStart, 16, 150e6, "")),
+		"muster was slower":     slices.Concat(largeRuns("podman", 1, 100e6, ""), largeRuns("podman", 16, 100e6, ""), largeRuns(completeStart, 16, 35e6, "")),
+	} {
+		m, err := Fit(events, "site")
+		if err != nil {
+			t.Fatal(err)
+		}
+		for _, model := range []string{"a new model", "a model without loads"} {
+			e := estimateAtSite(t, m, 256)
+			if link := parameterOf(e, ParamLink); link.Mid != 1.25e9 || strings.Contains(fmt.Sprint(e.Notes), "Slow nodes") {
+				t.Errorf("%s, %s: %q", name, model, e.Notes)
+			}
+			for i := range m.Runs {
+				m.Runs[i].Load = load{}
+			}
+		}
+	}
+}
