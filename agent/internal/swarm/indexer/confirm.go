@@ -96,7 +96,8 @@ func (s *Set) check(ctx context.Context, n int, l origin.Descriptor, diffID ztoc
 // secondBuild returns another node's signed digest for the index of layer n.
 func (s *Set) secondBuild(ctx context.Context, n int, l origin.Descriptor) (a peer.ZtocAnswer, err error) {
 	first, err := s.used[n].Builder, peer.ErrNotHere
-	for _, builder := range s.plan.Indexers(n, builders) {
+	candidates := s.plan.Indexers(n, builders)
+	for _, builder := range candidates {
 		if s.plan.Nodes[builder].Name == first {
 			continue
 		}
@@ -113,7 +114,9 @@ func (s *Set) secondBuild(ctx context.Context, n int, l origin.Descriptor) (a pe
 			break
 		}
 	}
-	if err != nil && ctx.Err() == nil && s.plan.IsOutside() { // the others may have left, and later jobs rely on this node
+	// Later jobs rely on this node if the job's nodes may have left, or if all but the first builder are slow.
+	isNeeded := s.plan.IsOutside() || len(candidates) < builders
+	if err != nil && ctx.Err() == nil && isNeeded {
 		return s.rebuild(ctx, n, l)
 	}
 	return a, err

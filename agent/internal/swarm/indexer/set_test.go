@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"context"
 	"errors"
+	"slices"
 	"sync/atomic"
 	"testing"
 
@@ -34,7 +35,7 @@ type job struct {
 
 const layerNumber = 1 // in the plan
 
-func newJob(t *testing.T, trust Trust) *job {
+func newJob(t *testing.T, trust Trust, slow ...string) *job {
 	j := &job{t: t, registry: nodetest.NewRegistry(t, layerindex.MinDigested)}
 	var indexers []*Indexer
 	var nodes []*nodetest.Node
@@ -54,7 +55,7 @@ func newJob(t *testing.T, trust Trust) *job {
 	nodetest.Check(t, err)
 	spec := &planner.JobSpec{Planner: planner.Version, Job: q.ID(), Image: img.Ref.WithDigest(img.Digest).String(), Manifest: img.Digest, Blobs: blobs}
 	for _, h := range hosts {
-		spec.Hosts = append(spec.Hosts, planner.Host{Name: h.Name, Addr: h.Addr, Seed: true})
+		spec.Hosts = append(spec.Hosts, planner.Host{Name: h.Name, Addr: h.Addr, Seed: true, Slow: slices.Contains(slow, h.Name)})
 	}
 	nodetest.Check(t, authz.Sign(nodes[0].Client, spec, true))
 	encoded, err := spec.Encode()
@@ -76,7 +77,11 @@ func newJob(t *testing.T, trust Trust) *job {
 		sets = append(sets, s)
 	}
 	order := sets[0].plan.Indexers(layerNumber, builders)
-	j.sets = []*Set{sets[order[0]], sets[order[1]], sets[3-order[0]-order[1]]}
+	for _, i := range append(order, 0, 1, 2) {
+		if !slices.Contains(j.sets, sets[i]) {
+			j.sets = append(j.sets, sets[i])
+		}
+	}
 	return j
 }
 
@@ -119,6 +124,18 @@ func TestTrustDecidesWhoBuildsAndWhatIsKept(t *testing.T) {
 				}
 			}
 		})
+	}
+}
+
+// Slow nodes are no indexers, so the plan names no second one.
+func TestSlowNodesConfirmTheOnlyIndexer(t *testing.T) {
+	j := newJob(t, TrustTwo, "a", "c")
+	nodetest.Check(t, j.each(j.sets, j.ensure))
+	nodetest.Check(t, j.each(j.sets, j.confirm))
+	for _, s := range j.sets {
+		if !j.has(s, layerindex.Trusted) {
+			t.Errorf("%s has no trusted index", s.x.Node.Name)
+		}
 	}
 }
 
