@@ -253,7 +253,8 @@ func (s *Scenario) predict(images []piece) (notes []string) {
 		}
 	}
 	if m := s.Model; staged != nil && m != Study() && len(m.Slow) > 0 {
-		notes = append(notes, "The model's data have slow nodes, which may have delayed whole runs of muster. For jobs without them, fit a study without them.")
+		notes = append(notes, "The model's data have slow nodes. In some jobs one of them fetches or indexes for the others and delays them all, "+
+			"so muster can take several times more or less than shown.")
 	}
 	if s.Hosts == 1 && len(pulled(images)) > 0 {
 		notes = append(notes, "Without a published index, an image is known to the cluster only once two nodes have indexed it, in a job that outlasts its download by some seconds.")

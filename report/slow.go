@@ -268,4 +268,9 @@ func lostIn(h Host, all []Host) string {
 	return fmt.Sprintf("; %.2f s of it were lost before %q", most, where)
 }
 
-func mbs(rate float64) string { return fmt.Sprintf("%.3g MB/s", rate/1e6) }
+func mbs(rate float64) string {
+	if rate >= 100e6 {
+		return fmt.Sprintf("%.0f MB/s", rate/1e6)
+	}
+	return fmt.Sprintf("%.3g MB/s", rate/1e6)
+}
