@@ -20,14 +20,15 @@ type download struct {
 // isContended reports whether d has shared its registry with other downloads, as the members of an array do.
 func (d *download) isContended() bool { return d.others > d.bytes/4 }
 
-// downloadsOf returns the downloads by their run's ID. It omits lazy starts that do not show how long theirs took.
+// downloadsOf returns the downloads by their run's ID. It omits mounts that do not show how long theirs took.
 func downloadsOf(events []Event) map[string]*download {
 	byRun := map[string]*download{}
 	for _, e := range events {
 		began, isReported := runmark.BeganOf(e.Run)
 		rate := runmark.OriginRateOf(e.Run)
-		isUntimed := strings.Contains(e.Run, runmark.Lazy) && rate == 0
-		if !isReported || isUntimed || e.cached() || e.isFromPeers() {
+		isWhole := e.Strategy == completeStart || strings.HasSuffix(e.Run, runmark.NoIndex) || strings.HasSuffix(e.Run, runmark.Whole)
+		isTimed := isWhole || rate > 0
+		if !isReported || !isTimed || e.cached() || e.isFromPeers() {
 			continue
 		}
 		if byRun[e.Run] == nil {
@@ -52,12 +53,12 @@ func downloadsOf(events []Event) map[string]*download {
 	return byRun
 }
 
-// withoutContention drops each contended run for which enough uncontended ones can stand in: those from its registry, and of at least
-// half its size.
+// withoutContention drops each contended run for which enough uncontended ones can stand in: those that have waited for a whole image
+// from its registry, of at least half its size.
 func withoutContention(events []Event, downloads map[string]*download) []Event {
 	sizes, counted := map[string][]float64{}, map[string]bool{}
 	for _, e := range events {
-		if d := downloads[e.Run]; d != nil && !d.isContended() && !counted[e.Run] {
+		if d := downloads[e.Run]; d != nil && !d.isContended() && !counted[e.Run] && !strings.Contains(e.Run, runmark.Lazy) {
 			sizes[d.registry], counted[e.Run] = append(sizes[d.registry], d.bytes), true
 		}
 	}
@@ -79,11 +80,11 @@ func (s *Scenario) contentionNotes() []string {
 	if s.Model == nil {
 		return nil
 	}
-	var all, contended int
+	var all, contended float64 // bytes
 	for _, l := range s.Model.runsFrom(func(r *run) bool { return s.Model.staged(r) || r.waitedInReads() }, s.Registry) {
-		all++
+		all += l.New
 		if l.Load.IsContended {
-			contended++
+			contended += l.New
 		}
 	}
 	if 4*contended <= all {

@@ -47,10 +47,35 @@ func TestOnlyLikeJobsStandInForContendedOnes(t *testing.T) {
 	for i := range small {
 		small[i].NewBytes = 1e6
 	}
-	for name, others := range map[string][]Event{"small": small, "from elsewhere": elsewhere, "plain": timedRuns("podman", 1, 10e6, "")} {
+	marked := func(mark string) []Event {
+		events := reportedJobs(8, 1, 1, own)
+		for i := range events {
+			events[i].Run = strings.Replace(events[i].Run, "+no-index", mark, 1)
+		}
+		return events
+	}
+	for name, others := range map[string][]Event{
+		"small": small, "from elsewhere": elsewhere, "plain": timedRuns("podman", 1, 10e6, ""),
+		"mounts of 0.3.0": marked(""), "lazy": marked("+lazy+origin=10000000"),
+	} {
 		if got := Usable(slices.Concat(others, reportedJobs(9, 0, 16, own))); len(got) != len(others)+4 {
 			t.Errorf("%s: %d events are usable", name, len(got))
 		}
+	}
+}
+
+// The rates come from the largest runs, however few they are.
+func TestContentionOfTheLargestJobsIsNoted(t *testing.T) {
+	own := func(i int) string { return fmt.Sprint("localhost:5000/app:", i) }
+	var small []Event
+	for hour := range 5 {
+		small = append(small, reportedJobs(hour, 1, 0.4, own)...)
+	}
+	for i := range small {
+		small[i].NewBytes = 4e6
+	}
+	if e := estimateFrom(t, 1, Use{}, small, reportedJobs(9, 0, 16, own)); !strings.Contains(fmt.Sprint(e.Notes), "at the same time") {
+		t.Errorf("%q", e.Notes)
 	}
 }
 

@@ -61,6 +61,11 @@ func Fit(events []Event, source string) (*Model, error) {
 		return nil, err
 	}
 	m.fitHosts()
+	for i := range m.Runs {
+		if l := &m.Runs[i]; l.plain() {
+			l.Load.SlowNode = l.observedSlowRate(m.Slow)
+		}
+	}
 	if err := m.fitMakespans(); err != nil {
 		return nil, err
 	}

@@ -21,16 +21,25 @@ type plainRates struct {
 	scales bool
 }
 
+// large restricts a kind of run to those whose size is near that of the largest plain pull. Fixed costs hide the rate of smaller ones.
+func (m *Model) large(kind func(*run) bool, from string) func(*run) bool {
+	var largest float64
+	for _, l := range m.runsFrom((*run).plain, from) {
+		largest = max(largest, l.New)
+	}
+	return func(r *run) bool { return kind(r) && r.New >= largest/4 }
+}
+
 // plainRates reports false if the model has no plain pulls.
 func (m *Model) plainRates(from string) (r plainRates, ok bool) {
-	totals := m.deliveries((*run).plain, from)
+	totals := m.deliveries(m.large((*run).plain, from), from)
 	if len(totals) == 0 {
 		return r, false
 	}
 	var timed float64
 	converts := true
 	medians := map[int][]float64{}
-	for _, l := range m.runsFrom((*run).plain, from) {
+	for _, l := range m.runsFrom(m.large((*run).plain, from), from) {
 		if l.Load.PerNode == 0 { // Models of release 0.3.0 and earlier have no loads.
 			l.Load = load{Pulls: l.Hosts, PerNode: l.New / math.Exp(m.predictPull(&l.run))}
 		}
@@ -61,7 +70,7 @@ func (s *Scenario) fitLink() []string {
 		return nil
 	}
 	plain, hasPlain := m.plainRates(s.Registry)
-	ofMuster := max(m.deliveries(m.fetchedAll, s.Registry)[1], m.rateBehindReads(s.Registry, 0))
+	ofMuster := max(m.deliveries(m.large(m.fetchedAll, s.Registry), s.Registry)[1], m.rateBehindReads(s.Registry, 0))
 	fastest := max(plain.perNode, ofMuster)
 	if fastest == 0 || fastest >= assumed.Low {
 		return nil
@@ -90,22 +99,36 @@ func (s *Scenario) fitLink() []string {
 		fastest/1e6, link.Mid/1e6, advice)}
 }
 
-// rateOfSlowNodes returns the rate of the plain pulls of nodes that are repeatedly far slower than the others, or 0.
+// observedSlowRate returns the rate of a run's slowest host among some that are repeatedly slow, if that was far slower than the others
+// by itself. Otherwise it returns 0. It needs the observed part of the run.
+func (l *learned) observedSlowRate(slow []string) float64 {
+	var seconds float64
+	for i, name := range l.hosts {
+		if _, isSlow := slices.BinarySearch(slow, l.host(name)); isSlow {
+			seconds = max(seconds, l.pull[i])
+		}
+	}
+	// An unequal share of the registry delays a host by at most the time of one pull at the registry's whole rate.
+	typical := median(l.pull)
+	if seconds-typical <= l.New/l.Load.Rate || saturation*seconds <= typical {
+		return 0
+	}
+	return l.New / seconds
+}
+
+// rateOfSlowNodes returns the rate of the plain pulls of slow nodes, if half of the runs show one, and otherwise 0.
 func (m *Model) rateOfSlowNodes(from string) float64 {
 	var rates []float64
 	compared := 0
-	for _, l := range m.runsFrom((*run).plain, from) {
-		if l.Hosts < fewestCompared || l.Load.Slowest == 0 {
-			continue
+	for _, l := range m.runsFrom(m.large((*run).plain, from), from) {
+		if l.Hosts >= fewestCompared {
+			compared++
 		}
-		compared++
-		// An unequal share of the registry delays a node by at most the time of one pull at the registry's whole rate.
-		exceedsSharing := 1/l.Load.Slowest-1/l.Load.PerNode > 1/l.Load.Rate
-		if exceedsSharing && l.Load.Slowest < saturation*l.Load.PerNode {
-			rates = append(rates, l.Load.Slowest)
+		if l.Load.SlowNode > 0 {
+			rates = append(rates, l.Load.SlowNode)
 		}
 	}
-	if len(m.Slow) == 0 || len(rates) == 0 || 2*len(rates) < compared {
+	if len(rates) == 0 || 2*len(rates) < compared {
 		return 0
 	}
 	return Quantile(rates, 0.75) // Fixed costs lower the rate of small pulls.

@@ -130,16 +130,22 @@ func largeRuns(strategy string, nodes int, rate float64, mark string) []Event {
 
 // The nodes have links of 10 Gbit/s.
 func TestOrdinaryLargeSitesKeepTheirLink(t *testing.T) {
+	ordinary := slices.Concat(largeRuns("podman", 1, 30e6, ""), largeRuns("podman", 16, 30e6, ""))
 	stragglers := largeRuns("podman", 256, 30e6, "")
 	for i, e := range stragglers {
-		if e.Node == "7" {
+		switch {
+		case e.Node == "7":
 			stragglers[i].Pull *= 1.3
+		case i%100 == 0: // another node each time
+			stragglers[i].Pull *= 1.7
 		}
 	}
 	for name, events := range map[string][]Event{
+		"small plain pulls":     slices.Concat(ordinary, timedRuns("podman", 1, 8e6, "a"), timedRuns("podman", 1, 9e6, "b"), timedRuns("podman", 16, 8e6, "a"), timedRuns("podman", 16, 9e6, "b")),
+		"small jobs":            slices.Concat(ordinary, timedRuns("muster-mounted", 1, 25e6, "+no-index")),
 		"stragglers":            stragglers,
 		"one response's rate":   slices.Concat(largeRuns("skopeo-umoci", 1, 40e6, "+origin=60000000"), largeRuns("skopeo-umoci", 2, 40e6, "+origin=120000000")),
-		"indexing is the limit": slices.Concat(largeRuns("podman", 1, 30e6, ""), largeRuns("podman", 16, 30e6, ""), largeRuns(completeStart, 16, 150e6, "")),
+		"indexing is the limit": slices.Concat(ordinary, largeRuns(completeStart, 16, 150e6, "")),
 		"muster was slower":     slices.Concat(largeRuns("podman", 1, 100e6, ""), largeRuns("podman", 16, 100e6, ""), largeRuns(completeStart, 16, 35e6, "")),
 	} {
 		m, err := Fit(events, "site")

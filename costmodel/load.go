@@ -14,6 +14,8 @@ type load struct {
 	// PerNode and Slowest are the rates of the median and the slowest node in B/s. A plain pull's include its unpacking.
 	PerNode float64 `json:"per_node,omitempty"`
 	Slowest float64 `json:"slowest,omitempty"`
+	// SlowNode is the rate of a node that is repeatedly slow; see observedSlowRate.
+	SlowNode float64 `json:"slow_node,omitempty"`
 	// IsContended is set if other jobs have downloaded from the registry meanwhile.
 	IsContended bool `json:"contended,omitempty"`
 }
