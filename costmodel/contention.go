@@ -75,16 +75,16 @@ func withoutContention(events []Event, downloads map[string]*download) []Event {
 	})
 }
 
-// contentionNotes warn if much of a model's data on muster's downloads is from contended runs.
+// contentionNotes warn if over a quarter of the runs that show muster's rate were contended.
 func (s *Scenario) contentionNotes() []string {
 	if s.Model == nil {
 		return nil
 	}
-	var all, contended float64 // bytes
-	for _, l := range s.Model.runsFrom(func(r *run) bool { return s.Model.staged(r) || r.waitedInReads() }, s.Registry) {
-		all += l.New
+	var all, contended int
+	for _, l := range s.Model.largeRuns(func(r *run) bool { return s.Model.staged(r) || r.waitedInReads() }, s.Registry) {
+		all++
 		if l.Load.IsContended {
-			contended += l.New
+			contended++
 		}
 	}
 	if 4*contended <= all {

@@ -15,40 +15,31 @@ const spareCapacity = 1.5
 // plainRates are the highest rates that a site's plain pulls show, in B/s.
 type plainRates struct {
 	perNode, together float64
+	bytes             float64 // of a typical pull that shows them
 	// isDownload is set if unpacking does not explain perNode.
 	isDownload bool
 	// scales is set if more nodes together got clearly more than the fewest.
 	scales bool
 }
 
-// large restricts a kind of run to those whose size is near that of the largest plain pull. Fixed costs hide the rate of smaller ones.
-func (m *Model) large(kind func(*run) bool, from string) func(*run) bool {
-	var largest float64
-	for _, l := range m.runsFrom((*run).plain, from) {
-		largest = max(largest, l.New)
-	}
-	return func(r *run) bool { return kind(r) && r.New >= largest/4 }
-}
-
 // plainRates reports false if the model has no plain pulls.
 func (m *Model) plainRates(from string) (r plainRates, ok bool) {
-	totals := m.deliveries(m.large((*run).plain, from), from)
+	totals := m.deliveries((*run).plain, from)
 	if len(totals) == 0 {
 		return r, false
 	}
 	var timed float64
+	var sizes []float64
 	converts := true
 	medians := map[int][]float64{}
-	for _, l := range m.runsFrom(m.large((*run).plain, from), from) {
-		if l.Load.PerNode == 0 { // Models of release 0.3.0 and earlier have no loads.
-			l.Load = load{Pulls: l.Hosts, PerNode: l.New / math.Exp(m.predictPull(&l.run))}
-		}
+	for _, l := range m.largeRuns((*run).plain, from) {
+		sizes = append(sizes, l.New)
 		medians[l.Load.Pulls] = append(medians[l.Load.Pulls], l.Load.PerNode)
 		download := runmark.OriginRateOf(l.ID)
 		timed, r.together = max(timed, download/float64(max(1, l.Hosts))), max(r.together, download)
 		converts = converts && l.Strategy == apptainerPull
 	}
-	r.perNode = timed
+	r.perNode, r.bytes = timed, median(sizes)
 	for _, rates := range medians {
 		r.perNode = max(r.perNode, median(rates))
 	}
@@ -70,12 +61,14 @@ func (s *Scenario) fitLink() []string {
 		return nil
 	}
 	plain, hasPlain := m.plainRates(s.Registry)
-	ofMuster := max(m.deliveries(m.large(m.fetchedAll, s.Registry), s.Registry)[1], m.rateBehindReads(s.Registry, 0))
+	ofMuster := max(m.deliveries(m.fetchedAll, s.Registry)[1], m.rateBehindReads(s.Registry, 0))
 	fastest := max(plain.perNode, ofMuster)
 	if fastest == 0 || fastest >= assumed.Low {
 		return nil
 	}
-	showsMuster := ofMuster >= saturation*fastest && m.rateOfSlowNodes(s.Registry) == 0 // otherwise it may have waited for those
+	// muster's rate says nothing about the link if fixed costs or slow nodes have lowered it.
+	isLarge := slices.ContainsFunc(m.runsFrom(m.showsDownload, s.Registry), func(l learned) bool { return l.New >= plain.bytes/4 })
+	showsMuster := isLarge && ofMuster >= saturation*fastest && m.rateOfSlowNodes(s.Registry) == 0
 	isUnusuallySlow := fastest < s.Parameters[ParamResponse].Low && plain.isDownload && plain.scales
 	link, advice := assumed.Range, ""
 	switch {
@@ -89,7 +82,7 @@ func (s *Scenario) fitLink() []string {
 	case isUnusuallySlow: // the limit is the link, the disk or that of each response
 		link.Low, link.Mid = fastest/1.1, math.Sqrt(fastest*min(plain.together, assumed.Mid))
 	}
-	if hasPlain && ofMuster == 0 && plain.together >= spareCapacity*fastest {
+	if hasPlain && !isLarge && plain.together >= spareCapacity*fastest {
 		advice = " If the link is that slow, so is muster; a study with muster-complete would show it."
 	}
 	if link != assumed.Range {
@@ -120,7 +113,7 @@ func (l *learned) observedSlowRate(slow []string) float64 {
 func (m *Model) rateOfSlowNodes(from string) float64 {
 	var rates []float64
 	compared := 0
-	for _, l := range m.runsFrom(m.large((*run).plain, from), from) {
+	for _, l := range m.largeRuns((*run).plain, from) {
 		if l.Hosts >= fewestCompared {
 			compared++
 		}

@@ -32,6 +32,7 @@ func TestMustersRunsShowSlowLinks(t *testing.T) {
 	for name, events := range map[string][]Event{
 		"timed":                slices.Concat(timed, timedRuns(completeStart, 4, 5e6, "")),
 		"untimed":              slices.Concat(timedRuns("podman", 1, 4.5e6, ""), timedRuns("podman", 4, 4e6, ""), timedRuns(completeStart, 1, 5e6, "")),
+		"one large pull":       slices.Concat(timed, largeRuns("podman", 1, 5e6, "")[:1], timedRuns(completeStart, 4, 5e6, "")),
 		"one fast pull":        slices.Concat(oneCached, timedRuns(completeStart, 1, 5e6, "")),
 		"forwarding is slower": slices.Concat(timed, timedRuns(completeStart, 4, 4e6, "")),
 	} {
@@ -143,6 +144,7 @@ func TestOrdinaryLargeSitesKeepTheirLink(t *testing.T) {
 	for name, events := range map[string][]Event{
 		"small plain pulls":     slices.Concat(ordinary, timedRuns("podman", 1, 8e6, "a"), timedRuns("podman", 1, 9e6, "b"), timedRuns("podman", 16, 8e6, "a"), timedRuns("podman", 16, 9e6, "b")),
 		"small jobs":            slices.Concat(ordinary, timedRuns("muster-mounted", 1, 25e6, "+no-index")),
+		"one slow lazy start":   slices.Concat(ordinary, timedRuns(completeStart, 1, 400e6, ""), largeRuns("muster-mounted", 1, 1e9, "+lazy+origin=35000000")[:1]),
 		"stragglers":            stragglers,
 		"one response's rate":   slices.Concat(largeRuns("skopeo-umoci", 1, 40e6, "+origin=60000000"), largeRuns("skopeo-umoci", 2, 40e6, "+origin=120000000")),
 		"indexing is the limit": slices.Concat(ordinary, largeRuns(completeStart, 16, 150e6, "")),

@@ -38,7 +38,7 @@ func (r *run) observedLoad() load {
 	if l.Pulls > 1 {
 		l.Rate = min(l.Rate, r.rateFrom(peak))
 	}
-	l.PerNode, l.Slowest = r.New/median(r.pull), r.New/slices.Max(r.pull)
+	l.Slowest = r.New / slices.Max(r.pull)
 	if r.waitedInReads() { // its download began before its reads
 		l.Rate = min(l.Rate, runmark.OriginRateOf(r.ID))
 	}
@@ -68,7 +68,7 @@ func (r *run) loadOf(pulls int, seconds float64) load {
 	if byMuster(r.Strategy) {
 		pulls = 1
 	}
-	return load{Pulls: pulls, Rate: float64(pulls) * r.New / seconds}
+	return load{Pulls: pulls, Rate: float64(pulls) * r.New / seconds, PerNode: r.New / seconds}
 }
 
 // peakRate returns the total rate of a load, given that of a lone pull or 0. Pulls that have not slowed each other down each had

@@ -22,8 +22,9 @@ func (m *Model) runsFrom(kind func(*run) bool, from string) []learned {
 	return runs
 }
 
-// deliveries returns the total rates that a registry has delivered in runs of some kind, by the number of simultaneous pulls.
-func (m *Model) deliveries(kind func(*run) bool, from string) map[int]float64 {
+// largeRuns returns the runs of some kind that have at least half the size of the largest with as many simultaneous pulls. Fixed costs
+// hide the rate of smaller ones.
+func (m *Model) largeRuns(kind func(*run) bool, from string) []learned {
 	runs := m.runsFrom(kind, from)
 	largest := map[int]float64{}
 	for i := range runs {
@@ -33,11 +34,14 @@ func (m *Model) deliveries(kind func(*run) bool, from string) map[int]float64 {
 		}
 		largest[l.Load.Pulls] = max(largest[l.Load.Pulls], l.New)
 	}
+	return slices.DeleteFunc(runs, func(l learned) bool { return l.New < largest[l.Load.Pulls]/2 })
+}
+
+// deliveries returns the total rates that a registry has delivered in runs of some kind, by the number of simultaneous pulls.
+func (m *Model) deliveries(kind func(*run) bool, from string) map[int]float64 {
 	samples := map[int][]load{}
-	for _, l := range runs {
-		if l.New >= largest[l.Load.Pulls]/2 { // Fixed costs hide the rate of smaller pulls.
-			samples[l.Load.Pulls] = append(samples[l.Load.Pulls], l.Load)
-		}
+	for _, l := range m.largeRuns(kind, from) {
+		samples[l.Load.Pulls] = append(samples[l.Load.Pulls], l.Load)
 	}
 	rates := map[int]float64{}
 	for _, pulls := range slices.Sorted(maps.Keys(samples)) {
@@ -149,6 +153,9 @@ func (m *Model) fetchedAll(r *run) bool {
 	needsAll := r.Strategy == completeStart || r.isUnindexed()
 	return needsAll && m.staged(r)
 }
+
+// showsDownload reports whether a run of muster shows the rate of its download.
+func (m *Model) showsDownload(r *run) bool { return m.fetchedAll(r) || r.waitedInReads() }
 
 // rateOfDownloads returns the highest rate of the plain pulls whose download was timed by itself, or 0.
 func (m *Model) rateOfDownloads(from string) (rate float64) {
