@@ -73,6 +73,7 @@ func (e explainer) readSource() string {
 	awaitedOrigin := slices.ContainsFunc(e.run, func(v *visit) bool {
 		return v.State.Host == longest.Host && v.originWaitOfReads() >= enough*r.Reads.Seconds
 	})
+	waitedAlone := e.waitedAloneInReads()
 	followed := !isOriginFast &&
 		e.waitedForOrigin(r.Reads.Seconds, behindLink, func(v *visit) float64 { return (v.Waits.Origin + v.Waits.Following).Seconds() })
 	switch {
@@ -86,6 +87,8 @@ func (e explainer) readSource() string {
 		return sourceLink + r.slowSender
 	case areLinksSlow(hosts, r.Reads.Seconds), allLinks && mayBeOwnLink:
 		return sourceLinks
+	case behindLink == r.Reads.Host && waitedAlone: // the registry may have limited the download, but not the other nodes' reads
+		return sourceLink + behindLink
 	case mayBeOwnLink && behindLink == "":
 		return sourceUnknown
 	case !isOriginFast && e.waitedForOrigin(r.Reads.Seconds, behindLink, (*visit).originWaitOfReads):
@@ -110,6 +113,12 @@ func (e explainer) readSource() string {
 		return sourceAgent
 	}
 	return sourceUnknown
+}
+
+// waitedAloneInReads reports whether the reads of most nodes have hardly waited, compared with the longest wait.
+func (e explainer) waitedAloneInReads() bool {
+	waited := slices.DeleteFunc(slices.Clone(e.r.Hosts), func(h Host) bool { return h.ReadWait < noticeable*e.r.Reads.Seconds })
+	return 2*len(waited) <= len(e.r.Hosts)
 }
 
 // hasNoPeerData reports whether nearly all that was received came from the origin. Peers may still have sent an index.

@@ -123,6 +123,27 @@ func TestSlowLinkOfANodeThatReadsFromPeers(t *testing.T) {
 	}
 }
 
+// The registry limits the background download for 20 s. Reads on one node take as long, because of its link.
+func TestSlowLinkIsNotBlamedOnTheBackgroundDownload(t *testing.T) {
+	for othersWait, want := range map[time.Duration]string{0: "network link of node node0000", 18 * second: "registry"} {
+		stage, hosts := stageOf(4)
+		stage.Asked = control.Mounted
+		for i := range hosts {
+			c := &hosts[i].Records[0]
+			c.State.Took, c.State.Phases, c.State.Bytes = second, nil, control.Sources{Origin: 10e6, Peer: 20e6}
+			c.Waits = control.Waits{Reads: othersWait, Origin: 20 * second, Work: control.Work{Peer: second, Paced: 20e6}}
+			if i == 0 {
+				c.State.Bytes = control.Sources{Peer: 20e6}
+				c.Waits = control.Waits{Reads: 20 * second, Work: control.Work{Peer: 20 * second, Paced: 20e6}}
+			}
+		}
+		r, err := report.Of(stage, hosts, 0)
+		if err != nil || r.Reads.Source != want {
+			t.Errorf("if the others' reads wait for %v: %v, %+v", othersWait, err, r.Reads)
+		}
+	}
+}
+
 func TestFirewallBetweenTasksIsNamedBeforeTheIndex(t *testing.T) {
 	stage, hosts := stageOf(2)
 	stage.Asked, stage.Agentless = control.Mounted, true
