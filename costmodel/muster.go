@@ -30,6 +30,8 @@ const (
 	jobRequests   = 64 // and per job
 	indexBuilders = 2  // nodes that index each layer
 
+	smallLayer = 4 << 20 // bytes from which a layer gets an index
+
 	backgroundRequests = 2 // that each seed keeps open beside a program's reads, at least
 )
 
@@ -39,6 +41,9 @@ type Plan struct {
 	Piece                 float64 // bytes
 	Indexed               bool    // no layer has to be indexed
 }
+
+// isFetchedWhole reports whether a mount needs all of an image, because no layer is large enough for an index.
+func (p piece) isFetchedWhole() bool { return p.newLayers == p.layers && p.largest < smallLayer }
 
 // A stage is the physical model of muster bringing one image to its nodes.
 type stage struct {

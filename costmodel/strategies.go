@@ -157,14 +157,17 @@ func (s *Scenario) withMuster(strategy string, p piece, v, known values) start {
 	} else {
 		first.seconds = max(first.seconds, v[paramSiteMount]) // it is no faster than the site's lazy starts
 	}
-	if strategy == StrategyFirst {
+	var lazy start
+	switch {
+	case strategy == StrategyKnown && p.isFetchedWhole():
+		lazy.seconds = st.fixed() + st.transfer(p.newBytes, false, true)
+	case strategy == StrategyKnown:
+		lazy = st.known()
+	case strategy == StrategyFirst, p.isFetchedWhole():
 		return first
-	}
-	lazy := st.known()
-	switch strategy {
-	case StrategyIndexed:
+	case strategy == StrategyIndexed:
 		lazy = st.indexed(v[ParamProfiled])
-	case StrategyLater:
+	default:
 		lazy = st.indexed(1)
 	}
 	lazy.seconds = min(lazy.seconds, first.seconds)
@@ -256,7 +259,10 @@ func (s *Scenario) predict(images []piece) (notes []string) {
 		notes = append(notes, "The model's data have slow nodes. In some jobs one of them fetches or indexes for the others and delays them all, "+
 			"so muster can take several times more or less than shown.")
 	}
-	if s.Hosts == 1 && len(pulled(images)) > 0 {
+	if slices.ContainsFunc(pulled(images), piece.isFetchedWhole) {
+		notes = append(notes, "An image whose layers are all under 4 MiB is fetched whole, with or without an index.")
+	}
+	if len(pulled(images)) > 0 {
 		notes = append(notes, "Without a published index, an image is known to the cluster only once two nodes have indexed it, in a job that outlasts its download by some seconds.")
 	}
 	switch {
