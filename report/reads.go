@@ -115,10 +115,10 @@ func (e explainer) readSource() string {
 	return sourceUnknown
 }
 
-// waitedAloneInReads reports whether the reads of most nodes have hardly waited, compared with the longest wait.
+// waitedAloneInReads reports whether the reads of all other nodes, or of most, have hardly waited, compared with the longest wait.
 func (e explainer) waitedAloneInReads() bool {
 	waited := slices.DeleteFunc(slices.Clone(e.r.Hosts), func(h Host) bool { return h.ReadWait < noticeable*e.r.Reads.Seconds })
-	return 2*len(waited) <= len(e.r.Hosts)
+	return len(waited) == 1 || 2*len(waited) < len(e.r.Hosts)
 }
 
 // hasNoPeerData reports whether nearly all that was received came from the origin. Peers may still have sent an index.
