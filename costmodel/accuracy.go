@@ -26,7 +26,7 @@ func (m *Model) printed(r *run) figures {
 		Hosts: r.Nodes, Slow: m.Plain().Spread.SlowShare, Parameters: Defaults(m, from),
 		Model: m, Registry: from, Instance: r.Instance,
 	}
-	images := []piece{{name: r.Image, hosts: r.Nodes, bytes: r.Total, newBytes: r.New, layers: int(r.Layers), newLayers: int(r.Layers)}}
+	images := []piece{{name: r.Image, hosts: r.Nodes, bytes: r.Total, newBytes: r.New, layers: int(r.Layers)}}
 	images[0].use.Compresses = r.Strategy == apptainerPull
 	s.predict(images)
 	if !byMuster(r.Strategy) {
@@ -34,7 +34,7 @@ func (m *Model) printed(r *run) figures {
 	}
 	s.fitRegistry()
 	s.fitLink()
-	images[0].largest = r.New / max(1, r.Layers)
+	images[0].largest, images[0].largestOfAll = r.New/max(1, r.Layers), r.Total/max(1, r.Layers)
 	if m.staged(r) && !r.isLazy() {
 		return s.evaluate(StrategyFirst, images, s.middle())
 	}

@@ -75,21 +75,25 @@ func withoutContention(events []Event, downloads map[string]*download) []Event {
 	})
 }
 
-// contentionNotes warn if over a quarter of the runs that show muster's rate were contended.
-func (s *Scenario) contentionNotes() []string {
-	if s.Model == nil {
-		return nil
-	}
-	var all, contended int
-	for _, l := range s.Model.largeRuns(func(r *run) bool { return s.Model.staged(r) || r.waitedInReads() }, s.Registry) {
-		all++
+// isContended reports whether over a quarter of the runs that show the rate of some kind were contended.
+func (m *Model) isContended(kind func(*run) bool, from string) bool {
+	runs := m.largeRuns(kind, from)
+	contended := 0
+	for _, l := range runs {
 		if l.Load.IsContended {
 			contended++
 		}
 	}
-	if 4*contended <= all {
-		return nil
+	return 4*contended > len(runs)
+}
+
+// contentionNotes warn if muster's rates come from contended runs.
+func (s *Scenario) contentionNotes() []string {
+	if m := s.Model; m != nil {
+		if m.isContended(m.staged, s.Registry) || m.isContended((*run).waitedInReads, s.Registry) {
+			return []string{"Many of the model's jobs downloaded at the same time, so its rates may be one job's share of the registry. " +
+				"A job by itself can be several times faster; add three that ran alone."}
+		}
 	}
-	return []string{"Many of the model's jobs downloaded at the same time, so its rates may be one job's share of the registry. " +
-		"A job by itself can be several times faster; add three that ran alone."}
+	return nil
 }

@@ -178,6 +178,7 @@ func sum(m map[string]float64) float64 {
 // A piece is what one image of the sequence adds to what a host has.
 type piece struct {
 	bytes, newBytes, largest float64
+	largestOfAll             float64 // of the new layers and the cached ones
 	layers, newLayers, hosts int
 	name                     string
 	directory                *Directory
@@ -209,6 +210,7 @@ func (s *Scenario) pieces() []piece {
 			b := own[name]
 			p.bytes += b
 			p.layers++
+			p.largestOfAll = max(p.largestOfAll, b)
 			if !have[name] {
 				have[name] = true
 				p.newBytes += b
@@ -248,6 +250,10 @@ func Estimate(s Scenario) (Estimation, error) {
 	}
 	for _, strategy := range s.strategies(ps) {
 		e.Strategies = append(e.Strategies, s.outcome(strategy, ps, e.Images))
+	}
+	knownMatters := s.Hosts == 1 || e.Outcome(StrategyFirst).Slowest.Mid > 1.25*e.Outcome(StrategyKnown).Slowest.Mid
+	if len(pulled(ps)) > 0 && knownMatters {
+		e.Notes = append(e.Notes, "Without a published index, an image is known to the cluster only once two nodes have indexed it, in a job that outlasts its download by some seconds.")
 	}
 	e.Sharing = s.sharing(pulled(ps))
 	return e, nil

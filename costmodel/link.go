@@ -15,7 +15,7 @@ const spareCapacity = 1.5
 // plainRates are the highest rates that a site's plain pulls show, in B/s.
 type plainRates struct {
 	perNode, together float64
-	bytes             float64 // of a typical pull that shows them
+	bytes             float64 // of the largest image in the most simultaneous pulls
 	// isDownload is set if unpacking does not explain perNode.
 	isDownload bool
 	// scales is set if more nodes together got clearly more than the fewest.
@@ -29,17 +29,19 @@ func (m *Model) plainRates(from string) (r plainRates, ok bool) {
 		return r, false
 	}
 	var timed float64
-	var sizes []float64
+	most := slices.Max(slices.Collect(maps.Keys(totals)))
 	converts := true
 	medians := map[int][]float64{}
 	for _, l := range m.largeRuns((*run).plain, from) {
-		sizes = append(sizes, l.New)
+		if l.Load.Pulls == most {
+			r.bytes = max(r.bytes, l.New)
+		}
 		medians[l.Load.Pulls] = append(medians[l.Load.Pulls], l.Load.PerNode)
 		download := runmark.OriginRateOf(l.ID)
 		timed, r.together = max(timed, download/float64(max(1, l.Hosts))), max(r.together, download)
 		converts = converts && l.Strategy == apptainerPull
 	}
-	r.perNode, r.bytes = timed, median(sizes)
+	r.perNode = timed
 	for _, rates := range medians {
 		r.perNode = max(r.perNode, median(rates))
 	}
@@ -67,8 +69,13 @@ func (s *Scenario) fitLink() []string {
 		return nil
 	}
 	// muster's rate says nothing about the link if fixed costs or slow nodes have lowered it.
-	isLarge := slices.ContainsFunc(m.runsFrom(m.showsDownload, s.Registry), func(l learned) bool { return l.New >= plain.bytes/4 })
-	showsMuster := isLarge && ofMuster >= saturation*fastest && m.rateOfSlowNodes(s.Registry) == 0
+	var ofLarge float64
+	for _, l := range m.largeRuns(m.showsDownload, s.Registry) {
+		if l.New >= plain.bytes/4 {
+			ofLarge = max(ofLarge, l.Load.Rate)
+		}
+	}
+	showsMuster := min(ofMuster, ofLarge) >= saturation*fastest && m.rateOfSlowNodes(s.Registry) == 0
 	isUnusuallySlow := fastest < s.Parameters[ParamResponse].Low && plain.isDownload && plain.scales
 	link, advice := assumed.Range, ""
 	switch {
@@ -82,7 +89,7 @@ func (s *Scenario) fitLink() []string {
 	case isUnusuallySlow: // the limit is the link, the disk or that of each response
 		link.Low, link.Mid = fastest/1.1, math.Sqrt(fastest*min(plain.together, assumed.Mid))
 	}
-	if hasPlain && !isLarge && plain.together >= spareCapacity*fastest {
+	if hasPlain && ofLarge == 0 && plain.together >= spareCapacity*fastest {
 		advice = " If the link is that slow, so is muster; a study with muster-complete would show it."
 	}
 	if link != assumed.Range {

@@ -142,9 +142,11 @@ func TestOrdinaryLargeSitesKeepTheirLink(t *testing.T) {
 		}
 	}
 	for name, events := range map[string][]Event{
-		"small plain pulls":     slices.Concat(ordinary, timedRuns("podman", 1, 8e6, "a"), timedRuns("podman", 1, 9e6, "b"), timedRuns("podman", 16, 8e6, "a"), timedRuns("podman", 16, 9e6, "b")),
-		"small jobs":            slices.Concat(ordinary, timedRuns("muster-mounted", 1, 25e6, "+no-index")),
-		"one slow lazy start":   slices.Concat(ordinary, timedRuns(completeStart, 1, 400e6, ""), largeRuns("muster-mounted", 1, 1e9, "+lazy+origin=35000000")[:1]),
+		"small plain pulls":   slices.Concat(ordinary, timedRuns("podman", 1, 8e6, "a"), timedRuns("podman", 1, 9e6, "b"), timedRuns("podman", 16, 8e6, "a"), timedRuns("podman", 16, 9e6, "b")),
+		"small jobs":          slices.Concat(ordinary, timedRuns("muster-mounted", 1, 25e6, "+no-index")),
+		"one slow lazy start": slices.Concat(ordinary, timedRuns(completeStart, 1, 400e6, ""), largeRuns("muster-mounted", 1, 1e9, "+lazy+origin=35000000")[:1]),
+		"small pulls and jobs": slices.Concat(ordinary, timedRuns("muster-mounted", 1, 25e6, "+no-index"),
+			timedRuns("podman", 2, 10e6, ""), timedRuns("podman", 4, 10e6, ""), timedRuns("podman", 8, 10e6, "")),
 		"stragglers":            stragglers,
 		"one response's rate":   slices.Concat(largeRuns("skopeo-umoci", 1, 40e6, "+origin=60000000"), largeRuns("skopeo-umoci", 2, 40e6, "+origin=120000000")),
 		"indexing is the limit": slices.Concat(ordinary, largeRuns(completeStart, 16, 150e6, "")),

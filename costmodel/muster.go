@@ -43,7 +43,7 @@ type Plan struct {
 }
 
 // isFetchedWhole reports whether a mount needs all of an image, because no layer is large enough for an index.
-func (p piece) isFetchedWhole() bool { return p.newLayers == p.layers && p.largest < smallLayer }
+func (p piece) isFetchedWhole() bool { return p.largestOfAll < smallLayer }
 
 // A stage is the physical model of muster bringing one image to its nodes.
 type stage struct {

@@ -262,9 +262,6 @@ func (s *Scenario) predict(images []piece) (notes []string) {
 	if slices.ContainsFunc(pulled(images), piece.isFetchedWhole) {
 		notes = append(notes, "An image whose layers are all under 4 MiB is fetched whole, with or without an index.")
 	}
-	if len(pulled(images)) > 0 {
-		notes = append(notes, "Without a published index, an image is known to the cluster only once two nodes have indexed it, in a job that outlasts its download by some seconds.")
-	}
 	switch {
 	case staged != nil:
 		notes = append(notes, staged.extrapolation("muster's first pulls", pulled(images))...)
