@@ -52,11 +52,21 @@ func (e explainer) aboutOrigin() string {
 
 // outage continues a sentence about the image's origin with the time in which it sent no data, or is "".
 func (e explainer) outage() string {
-	down := e.most(func(v *visit) float64 { return measured(v.Record).Downtime.Seconds() })
+	downtime := func(v *visit) float64 { return measured(v.Record).Downtime.Seconds() }
+	down := e.most(downtime)
 	if down < slowStart {
 		return ""
 	}
-	return fmt.Sprintf("; its data stopped for %.0f s", down)
+	text, all := fmt.Sprintf("; its data stopped for %.0f s", down), e.witnesses()
+	// On a full link, one node's connections can starve while another's go on.
+	wentOn := func(v *visit) bool {
+		return (measured(v.Record).Fetching+v.Waits.Origin).Seconds() >= down && downtime(v) < enough*down
+	}
+	if slices.ContainsFunc(all, wentOn) {
+		starved := all[slices.IndexFunc(all, func(v *visit) bool { return downtime(v) == down })]
+		text += " on node " + starved.State.Host + ", but not on all nodes"
+	}
+	return text
 }
 
 // pausedAgent returns the node whose agent did not run for much of some seconds, or "".

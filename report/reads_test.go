@@ -205,3 +205,21 @@ func TestPeersThatSentNoDataAreNotBlamed(t *testing.T) {
 		t.Errorf("with some data from peers: %+v, %v", r.Reads, err)
 	}
 }
+
+// Two nodes fetch from the registry for 17 s, and one or both get nothing for 4 s of that.
+func TestOneStarvedNodeIsNoOutage(t *testing.T) {
+	for other, want := range map[time.Duration]string{0: "stopped for 4 s on node node0000, but not on all nodes", 4 * second: "stopped for 4 s"} {
+		stage, hosts := stageOf(2)
+		stage.Asked = control.Mounted
+		for i, down := range []time.Duration{4 * second, other} {
+			c := &hosts[i].Records[0]
+			c.State.Took, c.State.Phases, c.State.Bytes = second, nil, control.Sources{Origin: 30e6, Peer: 30e6}
+			c.Waits = control.Waits{Reads: 17 * second, Origin: 17 * second}
+			c.StartWait = &control.StartWait{Spans: []control.Phase{{End: second}}, Downtime: down}
+		}
+		r, err := report.Of(stage, hosts, 0)
+		if err != nil || len(r.Delays) != 1 || !strings.HasSuffix(r.Delays[0].Cause, want) {
+			t.Errorf("%v, %+v", err, r.Delays)
+		}
+	}
+}
