@@ -35,7 +35,11 @@ func downloadsOf(events []Event) map[string]*download {
 			byRun[e.Run] = &download{image: e.Image, registry: Registry(e.Image), began: began}
 		}
 		d := byRun[e.Run]
-		d.seconds, d.bytes = max(d.seconds, e.Start+e.Pull, over(e.NewBytes, rate)), max(d.bytes, e.NewBytes)
+		bytes := e.NewBytes
+		if strings.Contains(e.Run, runmark.Lazy) { // the rest of its download may have ended with the job
+			bytes = min(bytes, rate*e.Pull)
+		}
+		d.seconds, d.bytes = max(d.seconds, e.Start+e.Pull), max(d.bytes, bytes)
 	}
 	all := slices.SortedFunc(maps.Values(byRun), func(a, b *download) int { return a.began.Compare(b.began) })
 	for i, d := range all {

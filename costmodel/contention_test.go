@@ -89,3 +89,14 @@ func TestLazyMountsAreNoDownloads(t *testing.T) {
 		t.Errorf("%d of 8 events are usable", len(got))
 	}
 }
+
+// Each job has read for 2 s and ended a minute before the next, although its whole download would have taken 400 s.
+func TestLazyJobsInTurnAreNotContended(t *testing.T) {
+	jobs := reportedJobs(8, 1, 2, func(i int) string { return fmt.Sprint("localhost:5000/app:", i) })
+	for i := range jobs {
+		jobs[i].Run = strings.Replace(jobs[i].Run, "+no-index", "+lazy+origin=100000", 1)
+	}
+	if e := estimateFrom(t, 1, Use{}, jobs); strings.Contains(fmt.Sprint(e.Notes), "at the same time") {
+		t.Errorf("%q", e.Notes)
+	}
+}

@@ -349,8 +349,20 @@ func (s *Scenario) outcome(strategy Strategy, ps []piece, images []Step) Outcome
 // study (1,180 runs; the part that is in this repository says 22, 30 and 47 MB/s).
 var StudyRate = Range{22e6, 31.5e6, 46e6}
 
-// sharing compares the sequence with one that shares nothing. Only bytes and the given rate count: no
-// ramp, no slow hosts, no growth.
+// plainRate returns the rate at which a host pulls some images of so many bytes in all. With a site's model, that is the rate of its estimate.
+func (s *Scenario) plainRate(ps []piece, bytes float64) Range {
+	rate := s.Parameters[ParamRate]
+	if s.Model == nil || s.Model == Study() || rate.Origin == Given {
+		return rate.Range
+	}
+	t := s.sweep(StrategyRegistry, ps).quantity(func(f figures, _ values) float64 { return f.median })
+	if t.Low <= 0 {
+		return rate.Range
+	}
+	return Range{bytes / t.High, bytes / t.Mid, bytes / t.Low}
+}
+
+// sharing compares the sequence with one that shares nothing. Only bytes and the rate count: no ramp and no slow hosts.
 func (s *Scenario) sharing(ps []piece) Sharing {
 	sh := Sharing{Images: len(ps), StudyRate: StudyRate.Mid, HourlyPrice: s.Parameters[ParamPrice].Mid * float64(s.Hosts)}
 	for _, p := range ps {
@@ -359,7 +371,7 @@ func (s *Scenario) sharing(ps []piece) Sharing {
 		sh.Best = max(sh.Best, p.bytes)
 	}
 	more := sh.Unshared - sh.Shared
-	rate := s.Parameters[ParamRate]
+	rate := s.plainRate(ps, sh.Shared)
 	sh.SavedGiven = Quantity{Range: Range{more / rate.High, more / rate.Mid, more / rate.Low}}
 	hours := func(seconds float64) float64 { return seconds / 3600 * sh.HourlyPrice }
 	sh.SavedCost = Quantity{Range: Range{hours(sh.SavedGiven.Low), hours(sh.SavedGiven.Mid), hours(sh.SavedGiven.High)}}

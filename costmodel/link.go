@@ -16,6 +16,7 @@ const spareCapacity = 1.5
 type plainRates struct {
 	perNode, together float64
 	bytes             float64 // of the largest image in the most simultaneous pulls
+	most              int     // simultaneous pulls
 	// isDownload is set if unpacking does not explain perNode.
 	isDownload bool
 	// scales is set if more nodes together got clearly more than the fewest.
@@ -29,11 +30,11 @@ func (m *Model) plainRates(from string) (r plainRates, ok bool) {
 		return r, false
 	}
 	var timed float64
-	most := slices.Max(slices.Collect(maps.Keys(totals)))
+	r.most = slices.Max(slices.Collect(maps.Keys(totals)))
 	converts := true
 	medians := map[int][]float64{}
 	for _, l := range m.largeRuns((*run).plain, from) {
-		if l.Load.Pulls == most {
+		if l.Load.Pulls == r.most {
 			r.bytes = max(r.bytes, l.New)
 		}
 		medians[l.Load.Pulls] = append(medians[l.Load.Pulls], l.Load.PerNode)
@@ -81,6 +82,8 @@ func (s *Scenario) fitLink() []string {
 	switch {
 	case !hasPlain:
 		advice = " If a node's link was that slow, and not the registry, plain pulls are faster than shown; add a study with them."
+	case plain.most == 1:
+		advice = " If that was the node's link, and not the registry, plain pulls on more nodes are faster than shown; add a study on several."
 	case plain.together < spareCapacity*fastest:
 	case showsMuster && fastest < s.Parameters[ParamInflate].Low/2: // neither one connection nor indexing limits muster to that
 		link = Range{fastest / 1.1, fastest, 1.5 * fastest}

@@ -451,3 +451,20 @@ func TestOneNodeCountLeavesFewerNodesOpen(t *testing.T) {
 		t.Errorf("%+v", got)
 	}
 }
+
+// Four nodes share a registry of 5 MB/s, so a base of 30 MB that they need not pull again saves them 24 s.
+func TestSavingFromSharedLayersFollowsTheSite(t *testing.T) {
+	m, err := Fit(slices.Concat(timedRuns("podman", 1, 5e6, ""), timedRuns("podman", 4, 1.25e6, "")), "site")
+	if err != nil {
+		t.Fatal(err)
+	}
+	s := Scenario{Hosts: 4, Model: m, Parameters: Defaults(m, "")}
+	for _, name := range []string{"a", "b"} {
+		s.Images = append(s.Images, Image{Name: name, Layers: []Layer{{"base", 30e6}, {name, 5e6}}})
+	}
+	s.Parameters.Give(ParamPrice, exactly(1), "")
+	e, err := Estimate(s)
+	if got := e.Sharing.SavedGiven; err != nil || got.Mid < 22 || got.Mid > 30 || got.Low > 24 || got.High < 24 {
+		t.Errorf("%+v, %v", got, err)
+	}
+}

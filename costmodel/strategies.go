@@ -221,7 +221,11 @@ func (s *Scenario) slowest(strategy string, p piece, t start, v values) float64 
 	}
 	seconds := t.seconds * Spread{SlowShare: s.Slow}.Slowest(p.hosts, max(1, ratio))
 	if byMuster(strategy) && p.hosts > 1 && s.Slow > 0 {
-		seconds = max(seconds, over(t.egress, v[paramSlowLink]))
+		received := t.egress
+		if strategy == StrategyKnown {
+			received = stage{p, v, s.Plan}.startup()
+		}
+		seconds = max(seconds, over(received, v[paramSlowLink]))
 	}
 	return seconds
 }
