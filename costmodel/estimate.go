@@ -82,7 +82,7 @@ type Step struct {
 	Slowest  float64 `json:"slowest_s"`
 }
 
-// Sharing is what a sequence of images gains when layers are shared, for hosts that pull from the registry at the given rate.
+// Sharing is what a sequence of images gains when layers are shared, for hosts that pull from the registry at the given rate, or at that of a site's model.
 type Sharing struct {
 	Images      int      `json:"images"`
 	Unshared    float64  `json:"bytes_if_nothing_is_shared"`
@@ -354,6 +354,10 @@ func (s *Scenario) plainRate(ps []piece, bytes float64) Range {
 	rate := s.Parameters[ParamRate]
 	if s.Model == nil || s.Model == Study() || rate.Origin == Given {
 		return rate.Range
+	}
+	ps = slices.Clone(ps)
+	for i := range ps { // shared layers do not shorten these
+		ps[i].use.Repeats, ps[i].use.ReadWhole = 0, false
 	}
 	t := s.sweep(StrategyRegistry, ps).quantity(func(f figures, _ values) float64 { return f.median })
 	if t.Low <= 0 {

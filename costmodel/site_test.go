@@ -460,7 +460,7 @@ func TestSavingFromSharedLayersFollowsTheSite(t *testing.T) {
 	}
 	s := Scenario{Hosts: 4, Model: m, Parameters: Defaults(m, "")}
 	for _, name := range []string{"a", "b"} {
-		s.Images = append(s.Images, Image{Name: name, Layers: []Layer{{"base", 30e6}, {name, 5e6}}})
+		s.Images = append(s.Images, Image{Name: name, Layers: []Layer{{"base", 30e6}, {name, 5e6}}, Use: Use{Repeats: 1000, ReadWhole: true}})
 	}
 	s.Parameters.Give(ParamPrice, exactly(1), "")
 	e, err := Estimate(s)

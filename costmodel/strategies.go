@@ -222,7 +222,10 @@ func (s *Scenario) slowest(strategy string, p piece, t start, v values) float64 
 	seconds := t.seconds * Spread{SlowShare: s.Slow}.Slowest(p.hosts, max(1, ratio))
 	if byMuster(strategy) && p.hosts > 1 && s.Slow > 0 {
 		received := t.egress
-		if strategy == StrategyKnown {
+		switch {
+		case strategy == StrategyKnown && p.isFetchedWhole():
+			received = p.newBytes
+		case strategy == StrategyKnown:
 			received = stage{p, v, s.Plan}.startup()
 		}
 		seconds = max(seconds, over(received, v[paramSlowLink]))
