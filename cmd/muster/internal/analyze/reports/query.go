@@ -313,6 +313,9 @@ func (q Query) reportsOf(members []recordedJob) ([]*report.Report, error) {
 	rest := all
 	for _, j := range members {
 		labelMembers(rest[:len(j.stages)], j.task)
+		for _, r := range rest[:len(j.stages)] {
+			noteIdleNodes(r, len(j.nodes))
+		}
 		rest = rest[len(j.stages):]
 	}
 	return all, nil
