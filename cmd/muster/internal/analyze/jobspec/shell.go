@@ -92,6 +92,9 @@ func (sh *shell) substitution(s *syntax.CmdSubst) string {
 	if call.Args[0].Lit() == "pwd" {
 		return sh.pwd()
 	}
+	if len(call.Args) > 1 && path.Base(call.Args[0].Lit()) == "muster" && call.Args[1].Lit() == "activate" {
+		return "" // its output only sets up the shell
+	}
 	var program []string
 	for _, w := range call.Args[:len(call.Args)-1] {
 		program = append(program, w.Lit())

@@ -30,3 +30,12 @@ func TestNotesScriptsThatMayStartContainers(t *testing.T) {
 		}
 	}
 }
+
+func TestActivateStartsNoContainer(t *testing.T) {
+	for command, isNoted := range map[string]bool{`eval "$(muster activate)"`: false, `eval $(/usr/bin/muster activate)`: false, `eval "$(site-env)"`: true} {
+		j, err := parse(eight+command, func(string) string { return "" })
+		if err != nil || len(j.Notes) > 0 != isNoted {
+			t.Errorf("%s: %+v, %v", command, j, err)
+		}
+	}
+}
