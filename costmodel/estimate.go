@@ -90,6 +90,7 @@ type Sharing struct {
 	Best        float64  `json:"bytes_if_all_share_the_largest"` // the largest image's: all that the others have lies in it
 	SavedGiven  Quantity `json:"saved_s"`                        // as given against nothing shared
 	SavedCost   Quantity `json:"saved_usd"`
+	Rate        float64  `json:"rate"`                  // B/s, behind SavedGiven
 	SavedStudy  float64  `json:"saved_s_at_study_rate"` // the same at the median rate that was measured
 	StudyCost   float64  `json:"saved_usd_at_study_rate"`
 	StudyRate   float64  `json:"study_rate"`       // B/s
@@ -376,6 +377,7 @@ func (s *Scenario) sharing(ps []piece) Sharing {
 	}
 	more := sh.Unshared - sh.Shared
 	rate := s.plainRate(ps, sh.Shared)
+	sh.Rate = rate.Mid
 	sh.SavedGiven = Quantity{Range: Range{more / rate.High, more / rate.Mid, more / rate.Low}}
 	hours := func(seconds float64) float64 { return seconds / 3600 * sh.HourlyPrice }
 	sh.SavedCost = Quantity{Range: Range{hours(sh.SavedGiven.Low), hours(sh.SavedGiven.Mid), hours(sh.SavedGiven.High)}}

@@ -467,4 +467,7 @@ func TestSavingFromSharedLayersFollowsTheSite(t *testing.T) {
 	if got := e.Sharing.SavedGiven; err != nil || got.Mid < 22 || got.Mid > 30 || got.Low > 24 || got.High < 24 {
 		t.Errorf("%+v, %v", got, err)
 	}
+	if got := e.Sharing.Rate; got < 1e6 || got > 1.4e6 {
+		t.Errorf("each node gets 1.25 MB/s, not %g", got)
+	}
 }

@@ -9,7 +9,6 @@ import (
 	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/cmd/muster/internal/cli/units"
-	"github.com/muster-hpc/muster/costmodel"
 )
 
 // MaxByFile is how many images are compared by file at most. Each costs the download of its index.
@@ -124,8 +123,7 @@ func (r *Result) compareFiles(ctx context.Context, open Opener, refs []string, p
 	for i := range schedule {
 		schedule[i] = i
 	}
-	rate := r.Parameters[slices.IndexFunc(r.Parameters, func(p costmodel.Parameter) bool { return p.Name == costmodel.ParamRate })]
-	r.Files = SaveByFile(contents, schedule, r.Sharing.Shared, rate.Mid, r.Hosts, r.Sharing.HourlyPrice/float64(r.Hosts))
+	r.Files = SaveByFile(contents, schedule, r.Sharing.Shared, r.Sharing.Rate, r.Hosts, r.Sharing.HourlyPrice/float64(r.Hosts))
 	return nil
 }
 
