@@ -60,7 +60,8 @@ func (e explainer) outage() string {
 	text, all := fmt.Sprintf("; its data stopped for %.0f s", down), e.witnesses()
 	// On a full link, one node's connections can starve while another's go on.
 	wentOn := func(v *visit) bool {
-		return (measured(v.Record).Fetching+v.Waits.Origin).Seconds() >= down && downtime(v) < enough*down
+		wasWaiting := length(v.own)+v.reads() >= down // otherwise it records no downtime
+		return wasWaiting && (measured(v.Record).Fetching+v.Waits.Origin).Seconds() >= down && downtime(v) < enough*down
 	}
 	if slices.ContainsFunc(all, wentOn) {
 		starved := all[slices.IndexFunc(all, func(v *visit) bool { return downtime(v) == down })]

@@ -223,3 +223,18 @@ func TestOneStarvedNodeIsNoOutage(t *testing.T) {
 		}
 	}
 }
+
+// The registry is down for 20 s. One node reads meanwhile, and the other only downloads in the background.
+func TestANodeThatDidNotWaitIsNoWitnessOfAnOutage(t *testing.T) {
+	stage, hosts := stageOf(2)
+	stage.Asked = control.Mounted
+	for i, waited := range []time.Duration{20 * second, 0} {
+		c := &hosts[i].Records[0]
+		c.State.Took, c.State.Phases, c.State.Bytes = second, nil, control.Sources{Origin: 30e6, Peer: 30e6}
+		c.Waits = control.Waits{Reads: waited, Origin: 20 * second}
+		c.StartWait = &control.StartWait{Spans: []control.Phase{{End: second}}, Downtime: waited}
+	}
+	if r, err := report.Of(stage, hosts, 0); err != nil || !strings.HasSuffix(r.Delays[0].Cause, "stopped for 20 s") {
+		t.Errorf("%+v, %v", r.Delays, err)
+	}
+}
