@@ -35,6 +35,9 @@ func (m *Model) printed(r *run) figures {
 	s.fitRegistry()
 	s.fitLink()
 	images[0].largest, images[0].largestOfAll = r.New/max(1, r.Layers), r.Total/max(1, r.Layers)
+	if r.isLazy() { // it has had a layer with an index
+		images[0].largestOfAll = r.Total
+	}
 	if m.staged(r) && !r.isLazy() {
 		return s.evaluate(StrategyFirst, images, s.middle())
 	}

@@ -100,3 +100,11 @@ func TestLazyJobsInTurnAreNotContended(t *testing.T) {
 		t.Errorf("%q", e.Notes)
 	}
 }
+
+func TestCrossValidationDropsContendedJobs(t *testing.T) {
+	own := func(i int) string { return fmt.Sprint("localhost:5000/app:", i) }
+	c, err := CrossValidate(slices.Concat(reportedJobs(7, 1, 4, own), reportedJobs(8, 1, 4, own), reportedJobs(9, 0, 16, own)), ByRun, 10, 1)
+	if err != nil || c.Model.All.N != 8 {
+		t.Errorf("%d of the 8 lone jobs and 4 members of an array are scored: %v", c.Model.All.N, err)
+	}
+}

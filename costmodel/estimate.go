@@ -350,17 +350,19 @@ func (s *Scenario) outcome(strategy Strategy, ps []piece, images []Step) Outcome
 // study (1,180 runs; the part that is in this repository says 22, 30 and 47 MB/s).
 var StudyRate = Range{22e6, 31.5e6, 46e6}
 
-// plainRate returns the rate at which a host pulls some images of so many bytes in all. With a site's model, that is the rate of its estimate.
-func (s *Scenario) plainRate(ps []piece, bytes float64) Range {
+// plainRate returns the rate at which a host pulls some images. With a site's model, that is the rate of its estimate.
+func (s *Scenario) plainRate(ps []piece) Range {
 	rate := s.Parameters[ParamRate]
 	if s.Model == nil || s.Model == Study() || rate.Origin == Given {
 		return rate.Range
 	}
-	ps = slices.Clone(ps)
-	for i := range ps { // shared layers do not shorten these
-		ps[i].use.Repeats, ps[i].use.ReadWhole = 0, false
+	var bytes float64
+	pulls := pulled(ps)
+	for i, p := range pulls { // shared layers shorten neither a conversion nor later unpacking
+		pulls[i].hosts, pulls[i].use = p.pullers(), Use{PullsPerNode: p.use.PullsPerNode}
+		bytes += p.newBytes
 	}
-	t := s.sweep(StrategyRegistry, ps).quantity(func(f figures, _ values) float64 { return f.median })
+	t := s.sweep(StrategyRegistry, pulls).quantity(func(f figures, _ values) float64 { return f.median })
 	if t.Low <= 0 {
 		return rate.Range
 	}
@@ -376,7 +378,7 @@ func (s *Scenario) sharing(ps []piece) Sharing {
 		sh.Best = max(sh.Best, p.bytes)
 	}
 	more := sh.Unshared - sh.Shared
-	rate := s.plainRate(ps, sh.Shared)
+	rate := s.plainRate(ps)
 	sh.Rate = rate.Mid
 	sh.SavedGiven = Quantity{Range: Range{more / rate.High, more / rate.Mid, more / rate.Low}}
 	hours := func(seconds float64) float64 { return seconds / 3600 * sh.HourlyPrice }

@@ -187,6 +187,7 @@ func Extrapolate(events []Event, nodes int) (Comparison, error) {
 
 func compare(name string, folds int, events []Event, fold func(*Event) int) (Comparison, error) {
 	c := Comparison{Split: name}
+	events = withoutContention(slices.Clone(events), downloadsOf(events)) // a fold lacks the runs that show it
 	for _, p := range []struct {
 		method
 		to *Scores

@@ -471,3 +471,22 @@ func TestSavingFromSharedLayersFollowsTheSite(t *testing.T) {
 		t.Errorf("each node gets 1.25 MB/s, not %g", got)
 	}
 }
+
+// A node pulls 100 MB/s, so a base of 10 GB saves it 100 s, whatever it does with the images afterwards.
+func TestSavingFromSharedLayersExcludesConversion(t *testing.T) {
+	m, err := Fit(timedRuns("podman", 1, 100e6, ""), "site")
+	if err != nil {
+		t.Fatal(err)
+	}
+	for _, use := range []Use{{}, {Compresses: true}, {Conversion: ConvertedInJob}} {
+		s := Scenario{Hosts: 1, Model: m, Parameters: Defaults(m, "")}
+		for _, name := range []string{"a", "b"} {
+			s.Images = append(s.Images, Image{Name: name, Layers: []Layer{{"base", 10e9}, {name, 10e6}}, Use: use})
+		}
+		s.Parameters.Give(ParamPrice, exactly(1), "")
+		e, err := Estimate(s)
+		if got := e.Sharing.SavedGiven.Mid; err != nil || got < 90 || got > 115 {
+			t.Errorf("%+v: %g s, %v", use, got, err)
+		}
+	}
+}
