@@ -61,6 +61,7 @@ func (e explainer) readSource() string {
 	r, hosts := e.r, e.hostsDuringReads()
 	behindLink, paused := slowLink(hosts, r.Reads.Seconds), pausedAgent(hosts, r.Reads.Seconds)
 	allLinks := areLinksSlow(hosts, r.Reads.Seconds)
+	fetcher, isFetcherSlow := slowSoleFetcher(hosts, r.Reads.Seconds)
 	for i, v := range e.run {
 		if v.Waits.Reads == 0 { // its download shows a link's usual rate, but not what delayed the reads
 			hosts[i].Work = control.Work{}
@@ -87,6 +88,8 @@ func (e explainer) readSource() string {
 		return sourceLink + r.slowSender
 	case areLinksSlow(hosts, r.Reads.Seconds), allLinks && mayBeOwnLink:
 		return sourceLinks
+	case isFetcherSlow:
+		return sourceLink + fetcher.Host
 	case behindLink == r.Reads.Host && waitedAlone: // the registry may have limited the download, but not the other nodes' reads
 		return sourceLink + behindLink
 	case mayBeOwnLink && behindLink == "":

@@ -116,7 +116,10 @@ type worked struct {
 func workOf(h Host) worked {
 	w := worked{
 		write: h.Work.Write.Seconds(), origin: h.Work.Origin.Seconds(), busy: h.Work.Busy, paused: h.Work.Paused.Seconds(), request: h.request,
-		writes: rate(h.Work.Written, h.Work.Write.Seconds()), origins: rate(h.Bytes.Origin, h.Work.Origin.Seconds()), pace: rate(h.Work.Paced, h.Work.Peer.Seconds()),
+		writes: rate(h.Work.Written, h.Work.Write.Seconds()), origins: rate(h.Bytes.Origin, h.Work.Origin.Seconds()),
+	}
+	if h.Work.Peer > 0 { // one slow sender lowers the mean rate, but a fast one shows what the host's own link can carry
+		w.pace = max(rate(h.Work.Paced, h.Work.Peer.Seconds()), h.Work.SlowestPeer.OthersRate)
 	}
 	for _, l := range h.Late {
 		w.late += l.Waited.Seconds()

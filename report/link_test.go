@@ -1,0 +1,56 @@
+package report_test
+
+import (
+	"testing"
+	"time"
+
+	"github.com/muster-hpc/muster/agent/control"
+	"github.com/muster-hpc/muster/report"
+)
+
+// The first node's link carries 3 MB/s. It fetches a part of the image for all, so every node's reads wait for it.
+func TestOneSlowLinkDelaysAllReads(t *testing.T) {
+	for name, c := range map[string]struct {
+		nodes       int
+		othersFetch int64
+		fromPeers   time.Duration
+	}{"all nodes fetch": {4, 5e6, 6 * second}, "only that node fetches": {4, 0, 6 * second}, "it fetches for one other node": {2, 0, 4 * second}} {
+		stage, hosts := stageOf(c.nodes)
+		stage.Asked = control.Mounted
+		for i := range hosts {
+			r := &hosts[i].Records[0]
+			r.State.Took, r.State.Phases, r.Work = second/5, nil, control.Work{}
+			r.State.Bytes = control.Sources{Origin: c.othersFetch, Peer: 16e6}
+			slowest := control.PeerWork{Host: "node0000", Waited: c.fromPeers, Bytes: 5e6, OthersRate: float64(c.nodes-2) * 500e6}
+			r.Waits = control.Waits{Reads: 9 * second, Work: control.Work{Origin: time.Duration(c.othersFetch * 50), Peer: c.fromPeers, Paced: 15e6, SlowestPeer: slowest}}
+			r.Waits.Origin = r.Waits.Work.Origin
+		}
+		slow := &hosts[0].Records[0]
+		slow.State.Bytes.Origin = 5e6
+		slowest := control.PeerWork{Host: "node0001", Waited: 7 * second, Bytes: 4e6, OthersRate: float64(c.nodes-2) * 0.5e6}
+		slow.Waits = control.Waits{Reads: 8 * second, Origin: 6 * second, Work: control.Work{Origin: 6 * second, Peer: 7 * second, Paced: 14e6, SlowestPeer: slowest}}
+		r, err := report.Of(stage, hosts, 0)
+		if err != nil {
+			t.Fatal(err)
+		}
+		if r.Reads.Source != "network link of node node0000" {
+			t.Errorf("%s: the reads waited for the %s", name, r.Reads.Source)
+		}
+	}
+}
+
+// A node needs a second longer to mount, because its piece from one slow peer was late. Its other peers sent 900 MB/s.
+func TestAFastPeerClearsANodesLink(t *testing.T) {
+	stage, hosts := stageOf(4)
+	for i := range hosts {
+		r := &hosts[i].Records[0]
+		r.State.Took, r.State.Phases, r.State.Bytes = second/5, nil, control.Sources{Peer: 12e6}
+		r.Work = control.Work{Peer: second / 30, Paced: 12e6}
+	}
+	late := &hosts[2].Records[0]
+	late.State.Took, late.Work.Peer = second, 700*time.Millisecond
+	late.Work.SlowestPeer = control.PeerWork{Host: "node0001", Waited: 700 * time.Millisecond, Bytes: 5e5, OthersRate: 900e6}
+	if r, err := report.Of(stage, hosts, 0); err != nil || len(r.Slow) != 1 || r.Slow[0].Cause == report.CauseLink {
+		t.Errorf("%+v, %v", r.Slow, err)
+	}
+}
