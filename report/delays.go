@@ -144,7 +144,11 @@ func (e explainer) lateStart() []Delay {
 	if isExplained || waitedElsewhere || !hasAsked || last.Start < max(slowStart, delayShare*e.r.Makespan) {
 		return nil
 	}
-	cause := fmt.Sprintf("node %s began later than the others, which does not count as waiting for the image", last.Host)
+	who := "node " + last.Host
+	if late := slices.DeleteFunc(slices.Clone(e.r.Hosts), func(h Host) bool { return h.Start < enough*last.Start }); len(late) > 1 {
+		who = fmt.Sprintf("%d nodes, last of all %s,", len(late), last.Host)
+	}
+	cause := who + " began later than the others, which does not count as waiting for the image"
 	return []Delay{{"start", last.Start, cause, e.by.lateStart(), causeLateNode}}
 }
 

@@ -207,3 +207,14 @@ func TestOutageOfAnUnindexedDownloadIsMentioned(t *testing.T) {
 		t.Errorf("%v, %+v", err, r.Delays)
 	}
 }
+
+func TestSeveralLateNodesAreCounted(t *testing.T) {
+	stage, hosts := stageOf(4)
+	for i := 1; i < len(hosts); i++ {
+		hosts[i].Records[0].Began = hosts[i].Records[0].Began.Add(40 * second)
+	}
+	r, err := report.Of(stage, hosts, 0)
+	if err != nil || !strings.HasPrefix(r.Delays[0].Cause, "3 nodes, last of all node0003, began later") {
+		t.Errorf("%+v, %v", r.Delays, err)
+	}
+}
