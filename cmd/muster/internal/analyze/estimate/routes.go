@@ -86,6 +86,9 @@ func (r *Request) withRoutes(images []costmodel.Image) []costmodel.Image {
 	return images
 }
 
+// conversionCaveat states an assumption that no range covers, because a manifest does not show an image's content.
+const conversionCaveat = "It is assumed to hold software; data that does not compress can convert several times faster than shown."
+
 // routeNotes say how the images reach the nodes without muster, unless every node pulls each once.
 func (r *Request) routeNotes(images []costmodel.Image) (notes []string) {
 	add := func(note string) {
@@ -110,7 +113,7 @@ func (r *Request) routeNotes(images []costmodel.Image) (notes []string) {
 	for _, img := range images {
 		switch img.Use.Conversion {
 		case costmodel.ConvertedInJob:
-			add("The script pulls on one node and converts the image to a file. With muster, the job would start the image itself.")
+			add("The script pulls on one node and converts the image to a file. " + conversionCaveat + " With muster, the job would start the image itself.")
 		case costmodel.DownloadedInJob:
 			add("The script downloads a file on one node. With muster, the job would start the image itself.")
 		case costmodel.ConvertedEarlier:
@@ -125,7 +128,7 @@ func (r *Request) routeNotes(images []costmodel.Image) (notes []string) {
 				"The result depends on the total rate of that file system (--shared-fs).")
 		}
 		if img.Use.Compresses {
-			add("Without muster, every node that pulls the image also converts it to a file.")
+			add("Without muster, every node that pulls the image also converts it to a file. " + conversionCaveat)
 		}
 		if img.Use.PullsPerNode > 1 {
 			add(fmt.Sprintf("Without muster, each of a node's %d tasks pulls %s by itself.", img.Use.PullsPerNode, img.Name))
