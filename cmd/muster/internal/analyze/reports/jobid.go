@@ -127,7 +127,7 @@ func parseJobs(id, lines string) (jobs []stagedJob) {
 		}
 		listed[f[1]] = true
 		nodes, _ := hostlist.ExpandAll(f[2]) // a job that has not started has none
-		job := stagedJob{name: "slurm-" + f[1], nodes: nodes[:min(len(nodes), maxHints)]}
+		job := stagedJob{name: "slurm-" + f[1], nodes: nodes}
 		if strings.ContainsAny(f[0], "_+") {
 			job.task = f[0]
 		}

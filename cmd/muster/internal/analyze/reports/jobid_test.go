@@ -42,7 +42,7 @@ func FuzzParseJobs(f *testing.F) {
 	f.Add("106", squeueOutput+"\n"+sacctOutput)
 	f.Fuzz(func(t *testing.T, id, lines string) {
 		for _, j := range parseJobs(id, lines) {
-			if strings.Trim(j.name, "0123456789") != "slurm-" || len(j.nodes) > maxHints {
+			if strings.Trim(j.name, "0123456789") != "slurm-" {
 				t.Errorf("%+v", j)
 			}
 		}

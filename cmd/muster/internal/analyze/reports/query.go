@@ -207,7 +207,7 @@ func (q Query) askController(ctx context.Context, meanings [][]stagedJob, local 
 func (q Query) findAt(ctx context.Context, source Source, meanings [][]stagedJob) (found []recordedJob, notFound error) {
 	for _, jobs := range meanings {
 		for _, job := range jobs {
-			request := control.RecordsRequest{Job: job.name, Hosts: job.nodes, Earlier: q.Earlier}
+			request := control.RecordsRequest{Job: job.name, Hosts: job.nodes[:min(len(job.nodes), maxHints)], Earlier: q.Earlier}
 			if len(q.Hosts) > 0 {
 				request.Hosts = q.Hosts
 			}
@@ -313,9 +313,7 @@ func (q Query) reportsOf(members []recordedJob) ([]*report.Report, error) {
 	rest := all
 	for _, j := range members {
 		labelMembers(rest[:len(j.stages)], j.task)
-		for _, r := range rest[:len(j.stages)] {
-			noteIdleNodes(r, len(j.nodes))
-		}
+		noteIdleNodes(rest[:len(j.stages)], len(j.nodes))
 		rest = rest[len(j.stages):]
 	}
 	return all, nil

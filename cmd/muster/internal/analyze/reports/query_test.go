@@ -184,3 +184,19 @@ func TestJobsOnOneNodeAddUpToTheirPeriod(t *testing.T) {
 		t.Errorf("with another job of 1 s: %+v, %v", p, err)
 	}
 }
+
+// askedNodes is a Source that keeps the nodes of the last request.
+type askedNodes struct{ nodes []string }
+
+func (a *askedNodes) Records(_ context.Context, q control.RecordsRequest, _ func(control.RecordsEvent)) error {
+	a.nodes = q.Hosts
+	return nil
+}
+
+func TestSearchesFewNodesOfALargeJob(t *testing.T) {
+	var asked askedNodes
+	q := Query{Client: &asked, Slurm: func(context.Context, string, ...string) (string, error) { return "7|7|n[1-4000]", nil }}
+	if _, err := q.find(t.Context(), "7"); err != nil || len(asked.nodes) != maxHints {
+		t.Errorf("%d nodes were asked, %v", len(asked.nodes), err)
+	}
+}
