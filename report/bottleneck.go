@@ -60,7 +60,7 @@ func (e explainer) outage() string {
 	text, all := fmt.Sprintf("; its data stopped for %.0f s", down), e.witnesses()
 	// On a full link, one node's connections can starve while another's go on.
 	wentOn := func(v *visit) bool {
-		wasWaiting := length(v.own)+v.reads() >= down // otherwise it records no downtime
+		wasWaiting := length(v.own)+v.reads() >= enough*down // otherwise it records no downtime
 		return wasWaiting && (measured(v.Record).Fetching+v.Waits.Origin).Seconds() >= down && downtime(v) < enough*down
 	}
 	if slices.ContainsFunc(all, wentOn) {
@@ -121,7 +121,7 @@ func areLinksSlow(hosts []Host, seconds float64) bool {
 func receivesSlowly(h Host, originRate, seconds float64) bool {
 	w := workOf(h)
 	hasLikeRates := originRate <= faster*w.pace && w.pace <= faster*originRate
-	return hasLikeRates && w.pace > 0 && h.Work.Peer.Seconds() >= enough*seconds
+	return hasLikeRates && w.pace > 0 && float64(h.Work.Paced)/w.pace >= enough*seconds
 }
 
 // slowSoleFetcher returns the only node that has asked the origin if it has received data as slowly from its peers.

@@ -54,3 +54,17 @@ func TestAFastPeerClearsANodesLink(t *testing.T) {
 		t.Errorf("%+v, %v", r.Slow, err)
 	}
 }
+
+// Every node waits 10 s for slow senders. Those with a second parent got 110 MB/s from it, and the registry sent 100 MB/s.
+func TestSlowSendersDoNotMakeReceiversSlow(t *testing.T) {
+	stage, hosts := stageOf(4)
+	for i := range hosts {
+		r := &hosts[i].Records[0]
+		r.State.Phases, r.State.Bytes = nil, control.Sources{Origin: 10e6, Peer: 50e6}
+		slowest := control.PeerWork{Host: hosts[(i+1)%2].Host, Waited: 10 * second, Bytes: 20e6, OthersRate: float64(min(i, 1)) * 110e6}
+		r.Work = control.Work{Origin: second / 10, Peer: 10 * second, Paced: 50e6, SlowestPeer: slowest}
+	}
+	if r, err := report.Of(stage, hosts, 0); err != nil || len(r.Delays) != 1 || r.Delays[0].Kind == report.CauseLink {
+		t.Errorf("%+v, %v", r.Delays, err)
+	}
+}

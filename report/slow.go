@@ -107,19 +107,20 @@ func slowHosts(r *Report, by route) []Slow {
 
 // A worked is what of a host's time can be told apart: seconds, and bytes per second.
 type worked struct {
-	late, write, origin   float64
-	paused, request       float64
-	writes, origins, pace float64
-	busy                  float64
+	late, write, origin float64
+	paused, request     float64
+	writes, origins     float64
+	meanPace, pace      float64 // from all peers; pace is that of a faster one, if there is one
+	busy                float64
 }
 
 func workOf(h Host) worked {
 	w := worked{
 		write: h.Work.Write.Seconds(), origin: h.Work.Origin.Seconds(), busy: h.Work.Busy, paused: h.Work.Paused.Seconds(), request: h.request,
-		writes: rate(h.Work.Written, h.Work.Write.Seconds()), origins: rate(h.Bytes.Origin, h.Work.Origin.Seconds()),
+		writes: rate(h.Work.Written, h.Work.Write.Seconds()), origins: rate(h.Bytes.Origin, h.Work.Origin.Seconds()), meanPace: rate(h.Work.Paced, h.Work.Peer.Seconds()),
 	}
-	if h.Work.Peer > 0 { // one slow sender lowers the mean rate, but a fast one shows what the host's own link can carry
-		w.pace = max(rate(h.Work.Paced, h.Work.Peer.Seconds()), h.Work.SlowestPeer.OthersRate)
+	if w.meanPace > 0 { // one slow sender lowers the mean rate, but a fast one shows what the host's own link can carry
+		w.pace = max(w.meanPace, h.Work.SlowestPeer.OthersRate)
 	}
 	for _, l := range h.Late {
 		w.late += l.Waited.Seconds()
@@ -161,6 +162,7 @@ func middle(all []Host) worked {
 		origin: time(func(w worked) float64 { return w.origin }), busy: time(func(w worked) float64 { return w.busy }),
 		paused: time(func(w worked) float64 { return w.paused }), request: time(func(w worked) float64 { return w.request }),
 		writes: of(func(w worked) float64 { return w.writes }), origins: of(func(w worked) float64 { return w.origins }), pace: of(func(w worked) float64 { return w.pace }),
+		meanPace: of(func(w worked) float64 { return w.meanPace }),
 	}
 }
 
@@ -177,7 +179,7 @@ const (
 //
 //   - Times (late parents, writing, waiting for the origin) explain what they are above the median host's, where their rate is lower too.
 //     Writing and waiting happen many at once, so a time is believed up to what the host took longer.
-//   - A low pace of pieces that were on their way, from all parents together, is the host's own link, unless its processors were busy.
+//   - A low pace of pieces that were on their way, from all parents together and from each, is the host's own link, unless its processors were busy.
 //   - A parent that was late because it waited for the origin is not to blame.
 func why(h Host, hosts map[string]Host, mid worked, more float64, source string) (Cause, string) {
 	w := workOf(h)
@@ -206,7 +208,7 @@ func why(h Host, hosts map[string]Host, mid worked, more float64, source string)
 	wasMeasured := w.request-mid.request < enough*more // an agent measures from the request's arrival
 	cpu := wasMeasured && w.busy >= busyHost && w.busy >= busyMore*mid.busy
 	if onLink > 0 && !cpu { // it comes first, because all parents look late over a slow link
-		list = slices.Insert(list, 0, found{CauseLink, onLink, fmt.Sprintf("pieces came at %s from all parents, at the median node at %s", mbs(w.pace), mbs(mid.pace))})
+		list = slices.Insert(list, 0, found{CauseLink, onLink, fmt.Sprintf("pieces came at up to %s from its parents, at the median node at %s", mbs(w.pace), mbs(usualPace(h, mid)))})
 	}
 	if len(list) > 0 {
 		best := slices.MaxFunc(list, func(a, b found) int { return cmp.Compare(min(a.share, more), min(b.share, more)) })
@@ -222,11 +224,19 @@ func why(h Host, hosts map[string]Host, mid worked, more float64, source string)
 
 // lostOnLink returns the seconds that a host lost because data reached it more slowly than the median host, whatever the source.
 func lostOnLink(h Host, mid worked) float64 {
-	w := workOf(h)
-	if w.pace == 0 || w.pace >= lower*mid.pace || w.origins > faster*w.pace {
+	w, usual := workOf(h), usualPace(h, mid)
+	if w.pace == 0 || w.pace >= lower*usual || w.origins > faster*w.pace {
 		return 0
 	}
-	return float64(h.Work.Paced) * (1/w.pace - 1/mid.pace)
+	return float64(h.Work.Paced) * (1/w.pace - 1/usual)
+}
+
+// usualPace returns the rate that a host's own is compared with. A host with one parent has had no chance to show a faster rate.
+func usualPace(h Host, mid worked) float64 {
+	if h.Work.SlowestPeer.OthersRate == 0 {
+		return mid.meanPace
+	}
+	return mid.pace
 }
 
 // causeAtParent returns why a parent has kept a host waiting for some seconds, if its own record says so.
