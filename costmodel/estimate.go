@@ -362,6 +362,9 @@ func (s *Scenario) plainRate(ps []piece) Range {
 		pulls[i].hosts, pulls[i].use = p.pullers(), Use{PullsPerNode: p.use.PullsPerNode}
 		bytes += p.newBytes
 	}
+	again := *s // predict scales some parameters
+	again.Parameters = maps.Clone(s.Parameters)
+	again.predict(pulls)
 	t := s.sweep(StrategyRegistry, pulls).quantity(func(f figures, _ values) float64 { return f.median })
 	if t.Low <= 0 {
 		return rate.Range

@@ -474,7 +474,7 @@ func TestSavingFromSharedLayersFollowsTheSite(t *testing.T) {
 
 // A node pulls 100 MB/s, so a base of 10 GB saves it 100 s, whatever it does with the images afterwards.
 func TestSavingFromSharedLayersExcludesConversion(t *testing.T) {
-	m, err := Fit(timedRuns("podman", 1, 100e6, ""), "site")
+	m, err := Fit(slices.Concat(timedRuns("podman", 1, 100e6, ""), timedRuns("apptainer", 1, 20e6, "")), "site")
 	if err != nil {
 		t.Fatal(err)
 	}
