@@ -105,15 +105,16 @@ func (s *start) whyNotShared() string {
 	metNobody := s.reason == nobodyCame || errors.Is(s.tasksErr, jobswarm.ErrNoPeers)
 	localOnOneNode := s.ref.IsLocal() && len(s.launch.Nodes) == 0 && !s.Config.Run.ShareFiles
 	isSingleNodeJob := s.reason == oneNode && s.launch.Job != "" && s.agentErr == nil && s.Config.Index.Use
-	lacksAgent := s.agentErr != nil || s.agentIsStopped()
 	switch {
 	case ownFile || localOnOneNode || errors.Is(s.tasksErr, jobswarm.ErrSlowNetwork):
 	case s.options.RequireLazy && s.Config.Run.Share && len(s.launch.Nodes) > 0:
 		return alone + "--require-lazy turns sharing off; omit it, since the index is used anyway"
 	case s.reason == outOfStep, metNobody && s.earlierStarts > 0:
 		return alone + string(outOfStep) + "; run the commands in one container, or set MUSTER_RUN_SHARE=false for those of a single node"
-	case metNobody && lacksAgent: // the other nodes have probably used their agents
-		return agentFailed(s.name, cmp.Or(s.agentErr, errAgentStopped)) +
+	case metNobody && s.agentErr != nil: // the other nodes have probably used their agents
+		return agentFailed(s.name, s.agentErr)
+	case metNobody && s.agentIsStopped():
+		return agentFailed(s.name, errAgentStopped) +
 			"; if the other nodes have no running agent either, this one did not meet them, so start the container on all nodes together"
 	case isSingleNodeJob && s.agentIsStopped():
 		return agentFailed(s.name, errAgentStopped)
