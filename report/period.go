@@ -3,6 +3,7 @@ package report
 import (
 	"cmp"
 	"maps"
+	"math"
 	"slices"
 	"time"
 
@@ -210,6 +211,24 @@ func (t *Totals) add(run []*visit, price float64) {
 	}
 }
 
+// isRepeated reports whether a wait began after another had ended. The members of a small array wait only once, together.
+func isRepeated(waits []span) bool {
+	firstEnd, lastStart := int64(math.MaxInt64), int64(0)
+	for _, s := range waits {
+		firstEnd, lastStart = min(firstEnd, s.End), max(lastStart, s.Start)
+	}
+	return lastStart >= firstEnd
+}
+
+// extentOf returns the time from a run's first wait to its last.
+func extentOf(run []*visit) span {
+	all := span{Start: run[0].start, End: run[0].start + 1}
+	for _, v := range run {
+		all = span{Start: min(all.Start, v.start), End: max(all.End, v.readyAt+int64(min(v.Waits.Reads, maxOffset)))}
+	}
+	return all
+}
+
 // compareHosts counts who was slow among the hosts that had to fetch the image.
 func compareHosts(run []*visit, hosts map[string]SlowHost) {
 	var fetched []Host
@@ -236,6 +255,7 @@ func compareHosts(run []*visit, hosts map[string]SlowHost) {
 // Period returns the summary. Price is in dollars per node-hour, or 0.
 func (c *Collector) Period(price float64) *Period {
 	p, images, hosts := c.period, map[string]ImageTotals{}, map[string]SlowHost{}
+	coldWaits := map[string][]span{} // by image
 	var runs [][]*visit
 	for _, id := range slices.Sorted(maps.Keys(c.stages)) {
 		runs = append(runs, runsOf(visitsOf(completeRecords(c.stages[id][0], c.stages[id])))...)
@@ -246,7 +266,11 @@ func (c *Collector) Period(price float64) *Period {
 	for _, run := range runs {
 		image := images[run[0].Image]
 		image.Image, image.Size = run[0].Image, max(image.Size, run[0].State.Total)
+		coldBefore := image.ColdStages
 		image.add(run, price)
+		if image.ColdStages > coldBefore {
+			coldWaits[image.Image] = append(coldWaits[image.Image], extentOf(run))
+		}
 		images[image.Image] = image
 		p.add(run, price)
 		compareHosts(run, hosts)
@@ -260,7 +284,7 @@ func (c *Collector) Period(price float64) *Period {
 		image.SavedBytes, image.SavedFileBytes = max(0, image.SavedBytes), max(0, image.SavedFileBytes)
 		p.SavedBytes, p.SavedFileBytes = p.SavedBytes+image.SavedBytes, p.SavedFileBytes+image.SavedFileBytes
 		p.Images = append(p.Images, image)
-		if image.ColdStages >= 2 {
+		if isRepeated(coldWaits[name]) {
 			p.Prestage = append(p.Prestage, image)
 		}
 	}
