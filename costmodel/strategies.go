@@ -113,7 +113,7 @@ func (s *Scenario) withoutMuster(strategy string, p piece, v, known values) star
 	if p.pull > 0 && s.Parameters[ParamGrowth].Origin != Given {
 		pull = p.pull * v[ParamPullFactor]
 		if isUpperEnd := v[ParamPullFactor] > s.Parameters[ParamPullFactor].Mid; isUpperEnd {
-			pull = max(pull, p.unrelieved)
+			pull = max(pull, p.unrelieved) * s.mostPullsInTurn(p)
 		}
 	}
 	all, origin, touched := float64(p.hosts)*p.newBytes*p.use.copies(), v[ParamOrigin], v[ParamTouched]

@@ -49,6 +49,14 @@ func pullsWhole(strategy string) bool {
 	return slices.Contains([]string{StrategyRegistry, "near", "ssd", "zstd"}, strategy)
 }
 
+// mostPullsInTurn is how many times a site's measured pull a node's tasks may take together. One pull may have used all of the node.
+func (s *Scenario) mostPullsInTurn(p piece) float64 {
+	if s.Model == Study() {
+		return 1
+	}
+	return p.use.copies()
+}
+
 // pullers is the number of hosts that make a plain pull.
 func (p piece) pullers() int {
 	if p.use.Conversion != "" {
