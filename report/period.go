@@ -232,21 +232,30 @@ func extentOf(run []*visit) span {
 // compareHosts counts who was slow among the hosts that had to fetch the image.
 func compareHosts(run []*visit, hosts map[string]SlowHost) {
 	var fetched []Host
+	var longest float64
 	for _, v := range run {
 		if v.asked && v.isCold() && v.isReady() {
-			fetched = append(fetched, Host{Host: v.State.Host, Start: time.Duration(v.start - run[0].start).Seconds(), Took: v.took()})
+			h := Host{Host: v.State.Host, Start: time.Duration(v.start - run[0].start).Seconds(), Took: v.took(), Work: v.Work}
+			if v.reads() > v.took() {
+				h.Work = v.Waits.Work
+			}
+			h.Bytes.Sources, longest = v.State.Bytes, max(longest, v.took(), v.reads())
+			fetched = append(fetched, h)
 		}
 	}
 	if len(fetched) < minCommon {
 		return
 	}
-	typical := medianOf(fetched)
+	typical, behindLink := medianOf(fetched), ""
+	if longest >= slowStart { // a slow link can delay all nodes equally
+		behindLink = slowLink(fetched, longest)
+	}
 	for _, h := range fetched {
 		s := hosts[h.Host]
 		s.Host, s.Stages = h.Host, s.Stages+1
-		if typical.exceededBy(h) {
+		if typical.exceededBy(h) || h.Host == behindLink {
 			s.Slow++
-			s.Factor += (h.Took/typical.took - s.Factor) / float64(s.Slow)
+			s.Factor += (h.Took/max(typical.took, 1e-3) - s.Factor) / float64(s.Slow)
 		}
 		hosts[h.Host] = s
 	}
