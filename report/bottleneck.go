@@ -60,7 +60,7 @@ func (e explainer) outage() string {
 	text, all := fmt.Sprintf("; its data stopped for %.0f s", down), e.witnesses()
 	// On a full link, one node's connections can starve while another's go on.
 	wentOn := func(v *visit) bool {
-		wasWaiting := length(v.own)+v.reads() >= enough*down // otherwise it records no downtime
+		wasWaiting := length(v.own)+v.reads() >= lower*down // otherwise it records no downtime
 		return wasWaiting && (measured(v.Record).Fetching+v.Waits.Origin).Seconds() >= down && downtime(v) < enough*down
 	}
 	if slices.ContainsFunc(all, wentOn) {

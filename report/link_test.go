@@ -64,6 +64,8 @@ func TestSlowSendersDoNotMakeReceiversSlow(t *testing.T) {
 		slowest := control.PeerWork{Host: hosts[(i+1)%2].Host, Waited: 10 * second, Bytes: 20e6, OthersRate: float64(min(i, 1)) * 110e6}
 		r.Work = control.Work{Origin: second / 10, Peer: 10 * second, Paced: 50e6, SlowestPeer: slowest}
 	}
+	oneParent := &hosts[0].Records[0]
+	oneParent.State.Bytes.Origin, oneParent.Work.Origin = 0, 0
 	if r, err := report.Of(stage, hosts, 0); err != nil || len(r.Delays) != 1 || r.Delays[0].Kind == report.CauseLink {
 		t.Errorf("%+v, %v", r.Delays, err)
 	}

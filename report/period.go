@@ -232,14 +232,17 @@ func extentOf(run []*visit) span {
 // compareHosts counts who was slow among the hosts that had to fetch the image.
 func compareHosts(run []*visit, hosts map[string]SlowHost) {
 	var fetched []Host
-	var longest float64
+	var start, reads float64 // the longest waits
+	for _, v := range run {
+		start, reads = max(start, v.took()), max(reads, v.reads())
+	}
 	for _, v := range run {
 		if v.asked && v.isCold() && v.isReady() {
 			h := Host{Host: v.State.Host, Start: time.Duration(v.start - run[0].start).Seconds(), Took: v.took(), Work: v.Work}
-			if v.reads() > v.took() {
+			h.Bytes.Sources = v.State.Bytes
+			if reads > start {
 				h.Work = v.Waits.Work
 			}
-			h.Bytes.Sources, longest = v.State.Bytes, max(longest, v.took(), v.reads())
 			fetched = append(fetched, h)
 		}
 	}
@@ -247,7 +250,7 @@ func compareHosts(run []*visit, hosts map[string]SlowHost) {
 		return
 	}
 	typical, behindLink := medianOf(fetched), ""
-	if longest >= slowStart { // a slow link can delay all nodes equally
+	if longest := max(start, reads); longest >= slowStart { // a slow link can delay all nodes equally
 		behindLink = slowLink(fetched, longest)
 	}
 	for _, h := range fetched {

@@ -224,17 +224,19 @@ func TestOneStarvedNodeIsNoOutage(t *testing.T) {
 	}
 }
 
-// The registry is down for 20 s. One node reads meanwhile, and the other only downloads in the background.
+// The registry is down for 20 s. One node reads meanwhile, and the other mostly downloads in the background.
 func TestANodeThatDidNotWaitIsNoWitnessOfAnOutage(t *testing.T) {
-	stage, hosts := stageOf(2)
-	stage.Asked = control.Mounted
-	for i, waited := range []time.Duration{20 * second, 0} {
-		c := &hosts[i].Records[0]
-		c.State.Took, c.State.Phases, c.State.Bytes = second, nil, control.Sources{Origin: 30e6, Peer: 30e6}
-		c.Waits = control.Waits{Reads: waited, Origin: 20 * second}
-		c.StartWait = &control.StartWait{Spans: []control.Phase{{End: second}}, Downtime: waited}
-	}
-	if r, err := report.Of(stage, hosts, 0); err != nil || !strings.HasSuffix(r.Delays[0].Cause, "stopped for 20 s") {
-		t.Errorf("%+v, %v", r.Delays, err)
+	for _, other := range []time.Duration{0, 12 * second} { // half of that falls into the outage
+		stage, hosts := stageOf(2)
+		stage.Asked = control.Mounted
+		for i, w := range []struct{ reads, down time.Duration }{{20 * second, 20 * second}, {other, other / 2}} {
+			c := &hosts[i].Records[0]
+			c.State.Took, c.State.Phases, c.State.Bytes = second, nil, control.Sources{Origin: 30e6, Peer: 30e6}
+			c.Waits = control.Waits{Reads: w.reads, Origin: 20 * second}
+			c.StartWait = &control.StartWait{Spans: []control.Phase{{End: second}}, Downtime: w.down}
+		}
+		if r, err := report.Of(stage, hosts, 0); err != nil || !strings.HasSuffix(r.Delays[0].Cause, "stopped for 20 s") {
+			t.Errorf("%+v, %v", r.Delays, err)
+		}
 	}
 }
