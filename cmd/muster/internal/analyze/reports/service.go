@@ -128,7 +128,14 @@ func answer(ctx context.Context, munge enroll.Munge, agent Source, admins []stri
 // keepOwn removes all that concerns other users than uid. It fails if that leaves nothing of a job.
 func keepOwn(events []control.RecordsEvent, uid int64, job string) error {
 	foreign := func(r control.Record) bool { return r.UID != uid }
-	own := map[string]bool{} // by stage
+	own, found := map[string]bool{}, false // by stage
+	for _, e := range events {
+		for _, h := range e.Hosts {
+			for _, r := range h.Records {
+				own[r.ID] = own[r.ID] || !foreign(r)
+			}
+		}
+	}
 	isHidden := func(r control.Record) bool {
 		servedOwnStage := r.Job == "" && r.UID == 0 && own[r.ID] // a late node's agent does not know for whom it fetches
 		return foreign(r) && !servedOwnStage
@@ -136,9 +143,7 @@ func keepOwn(events []control.RecordsEvent, uid int64, job string) error {
 	for i := range events {
 		e := &events[i]
 		e.Stages = slices.DeleteFunc(e.Stages, foreign)
-		for _, s := range e.Stages {
-			own[s.ID] = true
-		}
+		found = found || len(e.Stages) > 0
 		for k := range e.Hosts {
 			h := &e.Hosts[k]
 			if slices.ContainsFunc(h.Records, foreign) { // Earlier covers the users of all records
@@ -146,7 +151,7 @@ func keepOwn(events []control.RecordsEvent, uid int64, job string) error {
 			}
 		}
 	}
-	if job != "" && len(own) == 0 {
+	if job != "" && !found {
 		return control.Errorf(control.CodeNotFound, "job %s: no stage of it by this user was found; "+
 			"check the job ID, and note that only jobs with an image have a report, and without agents only if their home directory is writable", job)
 	}
