@@ -494,12 +494,11 @@ func TestSavingFromSharedLayersExcludesConversion(t *testing.T) {
 // One conversion took 8 s, and may have kept all of a node's cores busy. Four at once then take 32 s.
 func TestTasksOfANodeMayPullInTurn(t *testing.T) {
 	runs := slices.Concat(timedRuns("apptainer", 1, 5e6, ""), timedRuns("apptainer", 8, 5e6, "")) // the registry is not the limit
-	of := func(tasks int) Quantity {
-		e := estimateFrom(t, 1, Use{Compresses: true, PullsPerNode: tasks}, runs)
-		return e.Outcome(StrategyRegistry).Slowest
-	}
-	one, four := of(1), of(4)
-	if four.High < 4*one.Mid || four.High > 8*one.High {
-		t.Errorf("one task: %+v; four: %+v", one.Range, four.Range)
+	alone, together := estimateFrom(t, 1, Use{Compresses: true}, runs), estimateFrom(t, 1, Use{Compresses: true, PullsPerNode: 4}, runs)
+	for _, strategy := range []string{StrategyRegistry, "near"} {
+		one, four := alone.Outcome(strategy).Slowest, together.Outcome(strategy).Slowest
+		if four.High < 4*one.Mid || four.High > 8*one.High {
+			t.Errorf("%s with one task: %+v; with four: %+v", strategy, one.Range, four.Range)
+		}
 	}
 }

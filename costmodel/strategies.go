@@ -109,11 +109,12 @@ func (s *Scenario) withoutMuster(strategy string, p piece, v, known values) star
 	if p.pull > 0 {
 		small, limits = p.smallPull*v[ParamPullFactor], known
 	}
-	pull := small * v.growth(p.hosts)
+	pull, turns := small*v.growth(p.hosts), 1.0
 	if p.pull > 0 && s.Parameters[ParamGrowth].Origin != Given {
 		pull = p.pull * v[ParamPullFactor]
 		if isUpperEnd := v[ParamPullFactor] > s.Parameters[ParamPullFactor].Mid; isUpperEnd {
-			pull = max(pull, p.unrelieved) * s.mostPullsInTurn(p)
+			turns = s.mostPullsInTurn(p)
+			pull = max(pull, p.unrelieved) * turns
 		}
 	}
 	all, origin, touched := float64(p.hosts)*p.newBytes*p.use.copies(), v[ParamOrigin], v[ParamTouched]
@@ -129,7 +130,7 @@ func (s *Scenario) withoutMuster(strategy string, p piece, v, known values) star
 		if p.unlimited > 0 {
 			small = p.unlimited * v[ParamPullFactor]
 		}
-		return start{seconds: max(min(small, pull), bound), egress: p.newBytes}
+		return start{seconds: max(min(small*turns, pull), bound), egress: p.newBytes}
 	case "ssd":
 		return start{seconds: max(unpackIn(v[ParamSSD]), limits.pullBound(p, origin, 1, 1, unpackRatio)), egress: all}
 	case "zstd":
