@@ -3,16 +3,20 @@ package main
 import (
 	"encoding/json"
 	"io"
+	"net/http"
 	"os"
 	"path/filepath"
 	"slices"
 	"strings"
 	"testing"
 
+	"github.com/google/go-containerregistry/pkg/crane"
+
 	"github.com/muster-hpc/muster/cmd/muster/internal/analyze/estimate"
 	"github.com/muster-hpc/muster/cmd/muster/internal/analyze/study"
 	"github.com/muster-hpc/muster/costmodel"
 	"github.com/muster-hpc/muster/tests/images"
+	"github.com/muster-hpc/muster/tests/registry"
 )
 
 // A study makes its images, pulls them by what there is, and goes on where it was.
@@ -170,6 +174,37 @@ func TestStudyStartsLazily(t *testing.T) {
 	mount := t.TempDir()
 	c.ok("mount", "--require-lazy", repo+":"+tag, mount)
 	c.ok("umount", mount)
+}
+
+func TestStudyIgnoresApptainersCache(t *testing.T) {
+	c := newCLI(t, 0, images.RunConfig{})
+	proxy, file := c.registry(), filepath.Join(c.dir, "study.yaml")
+	write(t, file, "uri: "+proxy.Addr+"/study\nsizes: [{total: 6MB}]\nlayers: [{exact: 1}]\niterations: 1\n")
+	c.ok("study", file, "-o", t.TempDir(), "--strategies", "muster-lazy")
+	img, err := crane.Pull(proxy.Addr + "/study:6000000-bytes-1-layers")
+	if err != nil {
+		t.Fatal(err)
+	}
+	layers, err := img.Layers()
+	if err != nil {
+		t.Fatal(err)
+	}
+	layer, _ := layers[0].Digest()
+	for _, variable := range []string{"APPTAINER_CACHEDIR", "SINGULARITY_CACHEDIR"} {
+		dir := t.TempDir()
+		if err := crane.SaveOCI(img, filepath.Join(dir, "cache", "blob")); err != nil {
+			t.Fatal(err)
+		}
+		t.Setenv(variable, dir)
+	}
+	proxy.ResetLog()
+	c.ok("study", file, "-o", t.TempDir(), "--strategies", "muster-lazy")
+	readsLayer := func(r registry.Record) bool {
+		return r.Method == http.MethodGet && strings.HasSuffix(r.Path, layer.Hex)
+	}
+	if !slices.ContainsFunc(proxy.Log(registry.Match{Kind: registry.Blob}), readsLayer) {
+		t.Error("the start has read nothing of its layer from the registry")
+	}
 }
 
 func TestFitKeepsItsInputAndCountsItOnce(t *testing.T) {

@@ -32,9 +32,12 @@ type strategy struct {
 
 const lazyStrategy = "muster-lazy"
 
-// coldMuster is a muster command that gets nothing from the node's agent or from earlier runs, and leaves no job record.
+// coldMuster is a muster command that gets nothing from the node's agent, the user's caches or earlier runs, and leaves no job record.
 func coldMuster(args ...string) []string {
-	return append([]string{"env", "XDG_STATE_HOME={dir}/state", "{muster}", "--store-dir", "{dir}/store", "--run-share=false", "--index-location=", "--index-push=false"}, args...)
+	return append([]string{
+		"env", "XDG_STATE_HOME={dir}/state", "XDG_CACHE_HOME={dir}/cache", "APPTAINER_CACHEDIR={dir}/apptainer", "SINGULARITY_CACHEDIR={dir}/apptainer",
+		"{muster}", "--store-dir", "{dir}/store", "--run-share=false", "--index-location=", "--index-push=false",
+	}, args...)
 }
 
 // program ends with its first output.
