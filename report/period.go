@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/muster-hpc/muster/agent/control"
+	"github.com/muster-hpc/muster/costmodel"
 	"github.com/muster-hpc/muster/internal/interval"
 )
 
@@ -231,23 +232,23 @@ func extentOf(run []*visit) span {
 
 // compareHosts counts who was slow among the hosts that had to fetch the image.
 func compareHosts(run []*visit, hosts map[string]SlowHost) {
-	var fetched []Host
+	compared := slices.DeleteFunc(slices.Clone(run), func(v *visit) bool { return !v.asked || !v.isCold() || !v.isReady() })
+	if len(compared) < minCommon {
+		return
+	}
 	var start, reads float64 // the longest waits
-	for _, v := range run {
+	for _, v := range compared {
 		start, reads = max(start, v.took()), max(reads, v.reads())
 	}
-	for _, v := range run {
-		if v.asked && v.isCold() && v.isReady() {
-			h := Host{Host: v.State.Host, Start: time.Duration(v.start - run[0].start).Seconds(), Took: v.took(), Work: v.Work}
-			h.Bytes.Sources = v.State.Bytes
-			if reads > start {
-				h.Work = v.Waits.Work
-			}
-			fetched = append(fetched, h)
+	var fetched []Host
+	var waits []float64
+	for _, v := range compared {
+		h := Host{Host: v.State.Host, Start: time.Duration(v.start - run[0].start).Seconds(), Took: v.took(), Work: v.Work}
+		h.Bytes.Sources = v.State.Bytes
+		if reads > start {
+			h.Work, h.ReadWait = v.Waits.Work, v.reads()
 		}
-	}
-	if len(fetched) < minCommon {
-		return
+		fetched, waits = append(fetched, h), append(waits, h.Took+h.ReadWait)
 	}
 	typical, behindLink := medianOf(fetched), ""
 	if longest := max(start, reads); longest >= slowStart { // a slow link can delay all nodes equally
@@ -256,12 +257,19 @@ func compareHosts(run []*visit, hosts map[string]SlowHost) {
 	for _, h := range fetched {
 		s := hosts[h.Host]
 		s.Host, s.Stages = h.Host, s.Stages+1
-		if typical.exceededBy(h) || h.Host == behindLink {
-			s.Slow++
-			s.Factor += (h.Took/max(typical.took, 1e-3) - s.Factor) / float64(s.Slow)
+		switch {
+		case h.Host == behindLink:
+			s.addSlow((h.Took + h.ReadWait) / max(costmodel.Quantile(waits, 0.5), 1e-3))
+		case typical.exceededBy(h):
+			s.addSlow(h.Took / typical.took)
 		}
 		hosts[h.Host] = s
 	}
+}
+
+func (s *SlowHost) addSlow(factor float64) {
+	s.Slow++
+	s.Factor += (factor - s.Factor) / float64(s.Slow)
 }
 
 // Period returns the summary. Price is in dollars per node-hour, or 0.
