@@ -176,6 +176,20 @@ func TestStudyStartsLazily(t *testing.T) {
 	c.ok("umount", mount)
 }
 
+func TestStudyTurnsTheWrapperOff(t *testing.T) {
+	c := newCLI(t, 0, images.RunConfig{})
+	file, bin := filepath.Join(c.dir, "study.yaml"), t.TempDir()
+	write(t, file, "uri: "+c.registry().Addr+"/study\nsizes: [{total: 300000}]\nlayers: [{exact: 1}]\niterations: 1\n")
+	if err := os.WriteFile(filepath.Join(bin, "apptainer"), []byte("#!/bin/sh\ntest \"$MUSTER_APPTAINER\" = off\n"), 0o755); err != nil {
+		t.Fatal(err)
+	}
+	t.Setenv("PATH", bin+":"+os.Getenv("PATH"))
+	t.Setenv("MUSTER_APPTAINER", "verbose")
+	if rows := decode[[]study.Row](t, c.ok("study", file, "-o", t.TempDir(), "--strategies", "apptainer", "--json")); len(rows) != 1 || rows[0].Pulls != 1 {
+		t.Errorf("%+v", rows)
+	}
+}
+
 func TestStudyIgnoresApptainersCache(t *testing.T) {
 	c := newCLI(t, 0, images.RunConfig{})
 	proxy, file := c.registry(), filepath.Join(c.dir, "study.yaml")

@@ -32,10 +32,10 @@ type strategy struct {
 
 const lazyStrategy = "muster-lazy"
 
-// coldMuster is a muster command that gets nothing from the node's agent, the user's caches or earlier runs, and leaves no job record.
+// coldMuster is a muster command that gets nothing from the node's agent, Apptainer's cache or earlier runs, and leaves no job record.
 func coldMuster(args ...string) []string {
 	return append([]string{
-		"env", "XDG_STATE_HOME={dir}/state", "XDG_CACHE_HOME={dir}/cache", "APPTAINER_CACHEDIR={dir}/apptainer", "SINGULARITY_CACHEDIR={dir}/apptainer",
+		"env", "XDG_STATE_HOME={dir}/state", "APPTAINER_CACHEDIR={dir}/apptainer", "SINGULARITY_CACHEDIR={dir}/apptainer",
 		"{muster}", "--store-dir", "{dir}/store", "--run-share=false", "--index-location=", "--index-push=false",
 	}, args...)
 }
@@ -72,7 +72,7 @@ var localStrategies = map[string]strategy{
 	"apptainer": {
 		needs: []string{"apptainer"},
 		steps: [][]string{{
-			"env", "APPTAINER_CACHEDIR={dir}/cache", "APPTAINER_TMPDIR={dir}",
+			"env", "APPTAINER_CACHEDIR={dir}/cache", "APPTAINER_TMPDIR={dir}", "MUSTER_APPTAINER=off", // PATH may have the wrapper
 			"apptainer", "--quiet", "pull", "--no-https={plain}", "{dir}/image.sif", "docker://{image}",
 		}},
 	},
