@@ -57,15 +57,19 @@ func (e explainer) outage() string {
 	if down < slowStart {
 		return ""
 	}
-	text, all := fmt.Sprintf("; its data stopped for %.0f s", down), e.witnesses()
-	// On a full link, one node's connections can starve while another's go on.
-	wentOn := func(v *visit) bool {
-		wasWaiting := length(v.own)+v.reads() >= lower*down // otherwise it records no downtime
-		return wasWaiting && (measured(v.Record).Fetching+v.Waits.Origin).Seconds() >= down && downtime(v) < enough*down
+	text, starved := fmt.Sprintf("; its data stopped for %.0f s", down), map[string]bool{}
+	hasOtherFetcher := false
+	for _, v := range e.witnesses() {
+		switch {
+		case downtime(v) >= enough*down:
+			starved[v.State.Host] = true
+		case (measured(v.Record).Fetching + v.Waits.Origin).Seconds() >= down:
+			hasOtherFetcher = true
+		}
 	}
-	if slices.ContainsFunc(all, wentOn) {
-		starved := all[slices.IndexFunc(all, func(v *visit) bool { return downtime(v) == down })]
-		text += " on node " + starved.State.Host + ", but not on all nodes"
+	// On a full link, one node's connections can starve. Whether the others went on is not known: they may have had no request open.
+	if len(starved) == 1 && hasOtherFetcher {
+		text += " on node " + slices.Collect(maps.Keys(starved))[0]
 	}
 	return text
 }

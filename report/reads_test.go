@@ -208,7 +208,7 @@ func TestPeersThatSentNoDataAreNotBlamed(t *testing.T) {
 
 // Two nodes fetch from the registry for 17 s, and one or both get nothing for 4 s of that.
 func TestOneStarvedNodeIsNoOutage(t *testing.T) {
-	for other, want := range map[time.Duration]string{0: "stopped for 4 s on node node0000, but not on all nodes", 4 * second: "stopped for 4 s"} {
+	for other, want := range map[time.Duration]string{0: "stopped for 4 s on node node0000", 4 * second: "stopped for 4 s"} {
 		stage, hosts := stageOf(2)
 		stage.Asked = control.Mounted
 		for i, down := range []time.Duration{4 * second, other} {
@@ -224,19 +224,17 @@ func TestOneStarvedNodeIsNoOutage(t *testing.T) {
 	}
 }
 
-// The registry is down for 20 s. One node reads meanwhile, and the other mostly downloads in the background.
-func TestANodeThatDidNotWaitIsNoWitnessOfAnOutage(t *testing.T) {
-	for _, other := range []time.Duration{0, 12 * second} { // half of that falls into the outage
-		stage, hosts := stageOf(2)
-		stage.Asked = control.Mounted
-		for i, w := range []struct{ reads, down time.Duration }{{20 * second, 20 * second}, {other, other / 2}} {
-			c := &hosts[i].Records[0]
-			c.State.Took, c.State.Phases, c.State.Bytes = second, nil, control.Sources{Origin: 30e6, Peer: 30e6}
-			c.Waits = control.Waits{Reads: w.reads, Origin: 20 * second}
-			c.StartWait = &control.StartWait{Spans: []control.Phase{{End: second}}, Downtime: w.down}
-		}
-		if r, err := report.Of(stage, hosts, 0); err != nil || !strings.HasSuffix(r.Delays[0].Cause, "stopped for 20 s") {
-			t.Errorf("%+v, %v", r.Delays, err)
-		}
+// The registry is down while four nodes read. Only those with a request open notice it.
+func TestAnOutageIsNotAttributedToOneOfItsWitnesses(t *testing.T) {
+	stage, hosts := stageOf(4)
+	stage.Asked = control.Mounted
+	for i, down := range []time.Duration{8 * second, 0, 13 * second, 9 * second} {
+		c := &hosts[i].Records[0]
+		c.State.Took, c.State.Phases, c.State.Bytes = second, nil, control.Sources{Origin: 10e6, Peer: 30e6}
+		c.Waits = control.Waits{Reads: 15 * second, Origin: 15 * second}
+		c.StartWait = &control.StartWait{Spans: []control.Phase{{End: second}}, Downtime: down}
+	}
+	if r, err := report.Of(stage, hosts, 0); err != nil || !strings.HasSuffix(r.Delays[0].Cause, "stopped for 13 s") {
+		t.Errorf("%+v, %v", r.Delays, err)
 	}
 }
