@@ -195,13 +195,15 @@ func (s *start) tell(sentence string) {
 		sentence = "image " + s.name + ": " + sentence
 	}
 	subject := subjectOf(s.ref)
-	toldHere := false
 	if s.launch.Job != "" { // the claim below is not recorded if the home directory is read-only
-		toldHere = countStart(s.options.Store, fmt.Sprintln("fallback", s.launch.Job, subject)) > 0
+		earlier := countStart(s.options.Store, fmt.Sprintln("fallback", s.launch.Job, subject))
+		if earlier > 0 { // it must leave the claim to the node's first task, which would otherwise lose it and stay silent too
+			return
+		}
 	}
 	isFirst := jobswarm.ClaimFallback(s.launch, subject)
 	switch {
-	case toldHere || !isFirst:
+	case !isFirst:
 	case s.Notify != nil:
 		s.Notify(sentence)
 	default:

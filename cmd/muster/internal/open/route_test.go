@@ -212,3 +212,22 @@ func TestWaitForAgentsWithoutARouteIsTold(t *testing.T) {
 		}
 	}
 }
+
+// The tasks of a node compete twice, in the cache and in the home directory, and the two need not have the same winner.
+func TestFallbackIsToldIfALaterTaskOvertakesTheFirst(t *testing.T) {
+	var seen bytes.Buffer
+	s := &start{Opener: newOpener(t), name: "app", launch: launch.Launch{Job: "7"}}
+	s.Notify = PrintTo(&seen)
+	cache, err := store.Open(t.TempDir(), store.Options{AllowNetwork: true})
+	must(t, err)
+	defer cache.Close()
+	s.options.Store = cache
+	firstTask := newMarker(cache, "start", 0, fmt.Sprintln("fallback", "7", subjectOf(s.ref)))
+	firstTask.set(true)
+	s.tell("app was slow")
+	firstTask.set(false) // so that the next call is that task's
+	s.tell("app was slow")
+	if got := seen.String(); got != "muster: app was slow\n" {
+		t.Errorf("the job prints %q", got)
+	}
+}
