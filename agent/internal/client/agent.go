@@ -38,16 +38,9 @@ func (a AgentBlobs) Reject(d ztoc.Digest, r ztoc.Range, cause error) {
 }
 
 // ReadWait implements Source.
-func (a AgentBlobs) ReadWait(added time.Duration) {
-	reportWait(a.Client, control.ReadWaitRequest{Job: a.Job, Added: added})
-}
-
-// reportWait has a short timeout, because the start or the end of a mount waits for it.
-func reportWait(agent *control.Client, q control.ReadWaitRequest) {
-	ctx, cancel := context.WithTimeout(context.Background(), time.Second)
-	defer cancel()
-	// Ignore the error. If the agent is down or runs an earlier release, the job's report merely omits this wait time.
-	_ = agent.ReadWait(ctx, q)
+func (a AgentBlobs) ReadWait(added time.Duration) (isDelivered bool) {
+	expires := time.Now().Add(reportTimeout / 2) // leaves time for the answer
+	return reportWait(a.Client, control.ReadWaitRequest{Job: a.Job, Added: added, Expires: expires})
 }
 
 // Temporary is true if there was no answer at all: the agent may be restarting.

@@ -17,17 +17,17 @@ type Source interface {
 	fetch.Rejecter
 	// Temporary reports whether a read that has failed should be repeated.
 	Temporary(error) bool
-	// ReadWait adds to the total read wait time in the job's record.
-	ReadWait(added time.Duration)
+	// ReadWait adds to the total read wait time in the job's record. It reports false if the agent is down or has not answered.
+	ReadWait(added time.Duration) (isDelivered bool)
 }
 
 // Open opens a staged image. The swarm has found its indexes, claims the ranges that it fetches, and lets read-ahead wait
 // for its download.
 func Open(ctx context.Context, img origin.Image, from Source, o image.Options) (*image.Image, error) {
 	o.Repo, o.Unclaimed, o.PatientPrefetch, o.Temporary = nil, true, true, from.Temporary
-	notifyCaller := o.OnReadWait
+	notifyCaller, waits := o.OnReadWait, &waitReporter{send: from.ReadWait}
 	o.OnReadWait = func(added time.Duration) {
-		from.ReadWait(added)
+		waits.add(added)
 		if notifyCaller != nil {
 			notifyCaller(added)
 		}

@@ -47,6 +47,7 @@ type Lease struct {
 	cancel context.CancelFunc
 	ended  chan struct{}
 	// These are set before the image is opened.
+	firstJob   string // the stage whose record has the job's waits, also after a renewal
 	donors     []ztoc.Digest
 	uncached   bool
 	onFileRead func(bytes int64) // nil unless direct reads a file
@@ -121,7 +122,7 @@ func (l *Lease) open(ctx context.Context, g grant, lo LeaseOptions, o image.Opti
 	}
 	// A directory is large, and is read from its source without the agent. An image's layers must outlast a registry's outage.
 	o.Uncached = g.resolved.IsDirectory() && g.Store != "" && !isSameDir(g.Store, o.Store.Dir())
-	l.uncached = o.Uncached
+	l.firstJob, l.uncached = g.term.job, o.Uncached
 	o.ShortReadAhead = o.Alone && g.resolved.Ref.File != "" && !g.resolved.IsDirectory()
 	var err error
 	if l.direct, err = directSource(g.resolved, lo, o.Store); err != nil {

@@ -41,11 +41,9 @@ func (b leasedBlobs) Reject(d ztoc.Digest, r ztoc.Range, cause error) {
 	}
 }
 
-// ReadWait implements Source.
-func (b leasedBlobs) ReadWait(added time.Duration) {
-	if agent, ok := b.source(b.l.current()).(AgentBlobs); ok {
-		agent.ReadWait(added)
-	}
+// ReadWait implements Source. The job waits whether or not the agent is its source now.
+func (b leasedBlobs) ReadWait(added time.Duration) (isDelivered bool) {
+	return AgentBlobs{Client: b.l.client, Job: b.l.firstJob}.ReadWait(added)
 }
 
 func (leasedBlobs) Temporary(err error) bool { return errors.Is(err, errSourceChanged) }

@@ -42,8 +42,9 @@ func (sw *Swarm) ReadWait(c control.Caller, q control.ReadWaitRequest) error {
 }
 
 // ReadWait adds to the time that the job's reads have waited for data, for a mount that this process serves.
-func (b Blobs) ReadWait(added time.Duration) {
+func (b Blobs) ReadWait(added time.Duration) (isDelivered bool) {
 	if delaysAJob(b.Job.Request()) {
 		b.Job.Progress.AddReadWait(b.Job.waiting, added)
 	}
+	return true
 }
