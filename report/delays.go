@@ -87,51 +87,6 @@ func (r *Report) explain(by route, run, earlier, ofImage []*visit) {
 	slices.SortStableFunc(r.Delays, func(a, b Delay) int { return cmp.Compare(b.Seconds, a.Seconds) })
 }
 
-// unreachablePeer is part of the HostState.Fallback of a start whose agent or task could not connect to another.
-const unreachablePeer = "cannot reach the one on"
-
-// blameIsolation corrects the delays of nodes that have waited for each other in vain, and have then turned to the image's source.
-func (e explainer) blameIsolation(delays []Delay) {
-	isolated := slices.DeleteFunc(e.witnesses(), func(v *visit) bool { return !strings.Contains(v.State.Fallback, unreachablePeer) })
-	if len(isolated) == 0 {
-		return
-	}
-	delayedTheJob := slices.Contains(isolated, e.longest) || 4*len(isolated) >= len(e.run)
-	peer := "agent"
-	if e.by.agentless {
-		peer = "task"
-	}
-	isolation := "the " + peer + "s could not reach each other"
-	seeNote := "see the note on the " + peer + " that cannot reach another"
-	for i, s := range e.r.Slow {
-		mayHaveWaitedInVain := slices.Contains([]Cause{CauseUnknown, CauseOrigin, CauseParent}, s.Cause)
-		if mayHaveWaitedInVain && delayedTheJob {
-			e.r.Slow[i].Remedy = seeNote
-		}
-	}
-	for i, d := range delays {
-		movesData := d.Phase == phaseRead || d.Phase == phaseDownload || d.Phase == phaseIndex
-		asksPeers := movesData || slices.Contains([]string{phaseResolve, phaseChecks, control.PartRendezvous}, d.Phase)
-		tookOwnCopy := movesData && d.Kind == CauseOrigin && e.r.Bytes.Peer == 0
-		waitedInVain := asksPeers && d.Kind == CauseUnknown
-		remedy := seeNote
-		switch {
-		case d.Kind == causeNoIndex && delayedTheJob:
-			d.Cause, remedy = isolation+", and "+d.Cause, remedy+"; for the index, "+d.Remedy
-		case tookOwnCopy:
-			d.Cause = isolation + ", and " + d.Cause
-		case waitedInVain && d.Phase == phaseResolve:
-			d.Cause = isolation + " to resolve the image"
-		case waitedInVain:
-			d.Cause = isolation + " to share the image"
-		default:
-			continue
-		}
-		d.Kind, d.Remedy = causeNoPeers, remedy
-		delays[i] = d
-	}
-}
-
 func (e explainer) lateStart() []Delay {
 	last := slices.MaxFunc(e.r.Hosts, func(a, b Host) int { return cmp.Compare(a.Start, b.Start) })
 	isExplained := e.longest.phases[control.PartRendezvous] >= enough*last.Start

@@ -151,11 +151,30 @@ func TestFirewallBetweenTasksIsNamedBeforeTheIndex(t *testing.T) {
 		c := &hosts[i].Records[0]
 		c.State.Phases = []control.Phase{{Name: control.PointResolved, End: second / 10}, {Name: control.PointIndexed, End: 10 * second}}
 		c.StartWait = &control.StartWait{Spans: []control.Phase{{End: 10 * second}}, Unindexed: stage.Image}
+		c.State.Bytes = control.Sources{Origin: c.State.Total}
 	}
 	hosts[0].Records[0].State.Fallback = firewall.BetweenTasks("node0000", "node0001")
 	r, err := report.Of(stage, hosts, 0)
 	if err != nil || !strings.HasPrefix(r.Delays[0].Cause, "the tasks could not reach each other") {
 		t.Errorf("%v, %+v", err, r.Delays)
+	}
+}
+
+func TestCrashedNodeIsNoFirewall(t *testing.T) {
+	for copies, want := range map[int64]string{1: "the image has no usable layer index", 2: "node node0002 could not be reached, and "} {
+		stage, hosts := stageOf(3)
+		stage.Asked, hosts[2].Records = control.Mounted, nil
+		for i := range 2 {
+			c := &hosts[i].Records[0]
+			c.State.Phases = []control.Phase{{Name: control.PointResolved, End: second / 10}, {Name: control.PointIndexed, End: 10 * second}}
+			c.StartWait = &control.StartWait{Spans: []control.Phase{{End: 10 * second}}, Unindexed: stage.Image}
+			c.State.Bytes = control.Sources{Origin: copies * 50e6, Peer: 100e6 - copies*50e6}
+			c.State.Fallback = "the agent on " + c.State.Host + " cannot reach the one on node0002, so each may download the image"
+		}
+		r, err := report.Of(stage, hosts, 0)
+		if err != nil || !strings.HasPrefix(r.Delays[0].Cause, want) {
+			t.Errorf("%d copies: %v, %+v", copies, err, r.Delays)
+		}
 	}
 }
 

@@ -1,0 +1,70 @@
+package report
+
+import (
+	"slices"
+	"strings"
+
+	"github.com/muster-hpc/muster/agent/control"
+)
+
+// unreachablePeer is part of the HostState.Fallback of a start whose agent or task could not connect to another.
+const unreachablePeer = "cannot reach the one on"
+
+// blameIsolation corrects the delays of nodes that have waited for each other in vain, and have then turned to the image's source.
+func (e explainer) blameIsolation(delays []Delay) {
+	isolated := slices.DeleteFunc(e.witnesses(), func(v *visit) bool { return !strings.Contains(v.State.Fallback, unreachablePeer) })
+	if len(isolated) == 0 {
+		return
+	}
+	delayedTheJob := slices.Contains(isolated, e.longest) || 4*len(isolated) >= len(e.run)
+	peer := "agent"
+	if e.by.agentless {
+		peer = "task"
+	}
+	isolation := "the " + peer + "s could not reach each other"
+	seeNote := "see the note on the " + peer + " that cannot reach another"
+	if node := e.silentPeer(isolated); node != "" {
+		isolation = "node " + node + " could not be reached"
+		seeNote = "unless node " + node + " has failed, " + seeNote
+	}
+	// Nodes that have shared one copy would have waited as long for it without the isolation.
+	sharedOneCopy := !hasNoPeerData(e.r.Bytes) && e.r.Bytes.Peer > 0 && float64(e.r.Bytes.Origin) < (1+noticeable)*float64(e.r.Size)
+	for i, s := range e.r.Slow {
+		mayHaveWaitedInVain := slices.Contains([]Cause{CauseUnknown, CauseOrigin, CauseParent}, s.Cause)
+		if mayHaveWaitedInVain && delayedTheJob {
+			e.r.Slow[i].Remedy = seeNote
+		}
+	}
+	for i, d := range delays {
+		movesData := d.Phase == phaseRead || d.Phase == phaseDownload || d.Phase == phaseIndex
+		asksPeers := movesData || slices.Contains([]string{phaseResolve, phaseChecks, control.PartRendezvous}, d.Phase)
+		tookOwnCopy := movesData && d.Kind == CauseOrigin && e.r.Bytes.Peer == 0
+		waitedInVain := asksPeers && d.Kind == CauseUnknown
+		remedy := seeNote
+		switch {
+		case d.Kind == causeNoIndex && delayedTheJob && !sharedOneCopy:
+			d.Cause, remedy = isolation+", and "+d.Cause, remedy+"; for the index, "+d.Remedy
+		case tookOwnCopy:
+			d.Cause = isolation + ", and " + d.Cause
+		case waitedInVain && d.Phase == phaseResolve:
+			d.Cause = isolation + " to resolve the image"
+		case waitedInVain:
+			d.Cause = isolation + " to share the image"
+		default:
+			continue
+		}
+		d.Kind, d.Remedy = causeNoPeers, remedy
+		delays[i] = d
+	}
+}
+
+// silentPeer returns the node that all isolated visits have failed to reach, if it has no record either, as after a crash. Otherwise it returns "".
+func (e explainer) silentPeer(isolated []*visit) string {
+	for _, s := range e.r.Silent {
+		namesAnother := func(v *visit) bool { return !strings.Contains(v.State.Fallback, unreachablePeer+" "+s.Host+",") }
+		if !slices.ContainsFunc(isolated, namesAnother) {
+			return s.Host
+		}
+	}
+	return ""
+}
