@@ -5,6 +5,8 @@ import (
 	"fmt"
 	"maps"
 	"slices"
+
+	"github.com/muster-hpc/muster/jobhooks/hostlist"
 )
 
 // bottleneck returns what a transfer has measurably waited for.
@@ -23,13 +25,13 @@ func (e explainer) bottleneck(seconds float64) (_ Delay, found bool) {
 	case allLinks && middle(e.r.Hosts).busy < busyHost:
 		return slowLinks(e.r), true
 	case isFetcherSlow && fetcher.Work.Busy < busyHost:
-		return Delay{Kind: CauseLink, Cause: slowLinkCause(fetcher.Host), Remedy: e.by.aboutNode(CauseLink, fetcher.Host)}, true
+		return e.slowLinkDelay(fetcher.Host), true
 	case allLinks || isFetcherSlow: // the links or the CPUs, but not the origin
 	case e.waitedForOrigin(seconds, behindLink, func(v *visit) float64 { return measured(v.Record).Fetching.Seconds() }):
 		cause := "the " + originOf(e.r.Image) + " was the bottleneck" + fromOrigin(e.r) + e.aboutOrigin()
 		return Delay{Kind: CauseOrigin, Cause: cause, Remedy: e.slowOriginRemedy()}, true
 	case behindLink != "":
-		return Delay{Kind: CauseLink, Cause: slowLinkCause(behindLink), Remedy: e.by.aboutNode(CauseLink, behindLink)}, true
+		return e.slowLinkDelay(withLikeLinks(behindLink, e.r.Hosts, seconds)...), true
 	}
 	for _, s := range e.r.Slow {
 		if s.Host == e.longest.State.Host && s.Cause != CauseUnknown && s.More >= enough*seconds {
@@ -104,6 +106,19 @@ func slowLink(hosts []Host, seconds float64) string {
 	return ""
 }
 
+// withLikeLinks returns a node with a slow link, and the others whose links explain some seconds too. These must have been slow towards
+// the origin as well, because a healthy node may have had only slow peers.
+func withLikeLinks(node string, hosts []Host, seconds float64) (nodes []string) {
+	mid := middle(hosts)
+	for _, h := range hosts {
+		isAsSlow := h.Bytes.Origin > 0 && lostOnLink(h, mid) >= enough*seconds && faster*workOf(h).origins <= mid.pace
+		if h.Host == node || isAsSlow {
+			nodes = append(nodes, h.Host)
+		}
+	}
+	return nodes
+}
+
 // areLinksSlow reports whether most nodes spent some seconds receiving what their peers had ready, at about the rate of the origin.
 // The origin then looks slow too, and there is no fast median to compare a link with.
 func areLinksSlow(hosts []Host, seconds float64) bool {
@@ -154,8 +169,13 @@ func slowLinks(r *Report) Delay {
 
 func slowDiskCause(node string) string { return "node " + node + " was slow to write to its disk" }
 
-func slowLinkCause(node string) string {
-	return "node " + node + " received data slowly from all sources"
+func (e explainer) slowLinkDelay(nodes ...string) Delay {
+	const effect = " received data slowly from all sources"
+	if len(nodes) == 1 {
+		return Delay{Kind: CauseLink, Cause: "node " + nodes[0] + effect, Remedy: e.by.aboutNode(CauseLink, nodes[0])}
+	}
+	list := hostlist.Fold(nodes)
+	return Delay{Kind: CauseLink, Cause: "nodes " + list + effect, Remedy: e.by.exclude("these nodes", list) + ", and ask the administrator to check their network links"}
 }
 
 // noticeable is the share of a delay from which a node's wait is evidence for its cause.

@@ -1,6 +1,7 @@
 package report_test
 
 import (
+	"strings"
 	"testing"
 	"time"
 
@@ -68,5 +69,27 @@ func TestSlowSendersDoNotMakeReceiversSlow(t *testing.T) {
 	oneParent.State.Bytes.Origin, oneParent.Work.Origin = 0, 0
 	if r, err := report.Of(stage, hosts, 0); err != nil || len(r.Delays) != 1 || r.Delays[0].Kind == report.CauseLink {
 		t.Errorf("%+v, %v", r.Delays, err)
+	}
+}
+
+// The figures are those of a real job, in which the links of the first two nodes carried 25 Mbit/s.
+func TestBothSlowLinksAreNamed(t *testing.T) {
+	const ms = time.Millisecond
+	stage, hosts := stageOf(4)
+	stage.Job = "slurm-1"
+	for i, w := range []control.Work{
+		{Origin: 4828 * ms, Peer: 6649 * ms, SlowestPeer: control.PeerWork{Host: "node0002", Waited: 6464 * ms, Bytes: 6.8e6, OthersRate: 1e6}},
+		{Origin: 5159 * ms, Peer: 6622 * ms, SlowestPeer: control.PeerWork{Host: "node0002", Waited: 6516 * ms, Bytes: 7.1e6, OthersRate: 1.3e6}},
+		{Origin: 283 * ms, Peer: 3599 * ms, SlowestPeer: control.PeerWork{Host: "node0001", Waited: 3321 * ms, Bytes: 4.7e6, OthersRate: 1911e6}},
+		{Origin: 233 * ms, Peer: 4111 * ms, SlowestPeer: control.PeerWork{Host: "node0001", Waited: 4582 * ms, Bytes: 6.4e6, OthersRate: 1902e6}},
+	} {
+		r := &hosts[i].Records[0]
+		r.State.Took, r.State.Bytes, r.Work = 7200*ms, control.Sources{Peer: 14e6, Origin: 6e6}, w
+		r.Work.Paced, r.State.Phases = 14e6, r.State.Phases[:2]
+		r.State.Phases = append(r.State.Phases, control.Phase{Name: control.PointIndexed, Start: 7200 * ms, End: 7200 * ms})
+	}
+	r, err := report.Of(stage, hosts, 0)
+	if err != nil || !strings.Contains(r.Delays[0].Cause, "nodes node[0000-0001] received") || !strings.Contains(r.Delays[0].Remedy, `'--exclude=node\[0000-0001\]'`) {
+		t.Errorf("%v, %+v", err, r.Delays)
 	}
 }

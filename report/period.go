@@ -8,7 +8,6 @@ import (
 	"time"
 
 	"github.com/muster-hpc/muster/agent/control"
-	"github.com/muster-hpc/muster/costmodel"
 	"github.com/muster-hpc/muster/internal/interval"
 )
 
@@ -50,14 +49,6 @@ type ImageTotals struct {
 	Image string `json:"image"`
 	Size  int64  `json:"size"`
 	Totals
-}
-
-// A SlowHost was slow at least twice, and in at least a third of the stages that it could be compared in.
-type SlowHost struct {
-	Host   string  `json:"host"`
-	Stages int     `json:"stages"`
-	Slow   int     `json:"slow"`
-	Factor float64 `json:"factor"` // mean of its time ÷ the median host's, when it was slow
 }
 
 // A Collector builds a Period from hosts' answers as they arrive.
@@ -228,48 +219,6 @@ func extentOf(run []*visit) span {
 		all = span{Start: min(all.Start, v.start), End: max(all.End, v.readyAt+int64(min(v.Waits.Reads, maxOffset)))}
 	}
 	return all
-}
-
-// compareHosts counts who was slow among the hosts that had to fetch the image.
-func compareHosts(run []*visit, hosts map[string]SlowHost) {
-	compared := slices.DeleteFunc(slices.Clone(run), func(v *visit) bool { return !v.asked || !v.isCold() || !v.isReady() })
-	if len(compared) < minCommon {
-		return
-	}
-	var start, reads float64 // the longest waits
-	for _, v := range compared {
-		start, reads = max(start, v.took()), max(reads, v.reads())
-	}
-	var fetched []Host
-	var waits []float64
-	for _, v := range compared {
-		h := Host{Host: v.State.Host, Start: time.Duration(v.start - run[0].start).Seconds(), Took: v.took(), Work: v.Work}
-		h.Bytes.Sources = v.State.Bytes
-		if reads > start {
-			h.Work, h.ReadWait = v.Waits.Work, v.reads()
-		}
-		fetched, waits = append(fetched, h), append(waits, h.Took+h.ReadWait)
-	}
-	typical, behindLink := medianOf(fetched), ""
-	if longest := max(start, reads); longest >= slowStart { // a slow link can delay all nodes equally
-		behindLink = slowLink(fetched, longest)
-	}
-	for _, h := range fetched {
-		s := hosts[h.Host]
-		s.Host, s.Stages = h.Host, s.Stages+1
-		switch {
-		case h.Host == behindLink:
-			s.addSlow((h.Took + h.ReadWait) / max(costmodel.Quantile(waits, 0.5), 1e-3))
-		case typical.exceededBy(h):
-			s.addSlow(h.Took / typical.took)
-		}
-		hosts[h.Host] = s
-	}
-}
-
-func (s *SlowHost) addSlow(factor float64) {
-	s.Slow++
-	s.Factor += (factor - s.Factor) / float64(s.Slow)
 }
 
 // Period returns the summary. Price is in dollars per node-hour, or 0.

@@ -196,11 +196,11 @@ func (e explainer) reads() []Delay {
 		Cause: "the job read files that still had to come from the " + r.Reads.Source,
 	}
 	if node, isLink := strings.CutPrefix(r.Reads.Source, sourceLink); isLink {
-		cause := slowLinkCause(node)
+		link := e.slowLinkDelay(withLikeLinks(node, e.hostsDuringReads(), d.Seconds)...)
 		if node == r.slowSender {
-			cause = slowSenderCause(node)
+			link.Cause, link.Remedy = slowSenderCause(node), by.aboutNode(CauseLink, node)
 		}
-		d.Kind, d.Cause, d.Remedy = CauseLink, "the job read files that had not arrived, and "+cause, by.aboutNode(CauseLink, node)
+		d.Kind, d.Cause, d.Remedy = CauseLink, "the job read files that had not arrived, and "+link.Cause, link.Remedy
 		return []Delay{d}
 	}
 	if node, isDisk := strings.CutPrefix(r.Reads.Source, sourceDisk); isDisk {

@@ -49,10 +49,7 @@ func (by route) lateStart() string {
 
 // aboutNode is the remedy for a cause on one node.
 func (by route) aboutNode(cause Cause, node string) string {
-	exclude := "exclude the node"
-	if by.scheduler == "slurm" {
-		exclude = fmt.Sprintf("submit with '--exclude=%s'", shellWord(node))
-	}
+	exclude := by.exclude("the node", node)
 	switch cause {
 	case CauseLink:
 		return exclude + ", and ask the administrator to check its network link"
@@ -60,6 +57,14 @@ func (by route) aboutNode(cause Cause, node string) string {
 		return "if it recurs, " + exclude + " and tell the administrator"
 	}
 	return remedies[cause]
+}
+
+// exclude says how to keep a job off the nodes in a host list.
+func (by route) exclude(what, list string) string {
+	if by.scheduler == "slurm" {
+		return fmt.Sprintf("submit with '--exclude=%s'", shellWord(list))
+	}
+	return "exclude " + what
 }
 
 // prestage says how to get an image to the nodes before the job.

@@ -208,7 +208,7 @@ func why(h Host, hosts map[string]Host, mid worked, more float64, source string)
 	wasMeasured := w.request-mid.request < enough*more // an agent measures from the request's arrival
 	cpu := wasMeasured && w.busy >= busyHost && w.busy >= busyMore*mid.busy
 	if onLink > 0 && !cpu { // it comes first, because all parents look late over a slow link
-		list = slices.Insert(list, 0, found{CauseLink, onLink, fmt.Sprintf("pieces came at up to %s from its parents, at the median node at %s", mbs(w.pace), mbs(usualPace(h, mid)))})
+		list = slices.Insert(list, 0, found{CauseLink, onLink, fmt.Sprintf("it received up to %s from its peers, and the median node %s", mbs(w.pace), mbs(usualPace(h, mid)))})
 	}
 	if len(list) > 0 {
 		best := slices.MaxFunc(list, func(a, b found) int { return cmp.Compare(min(a.share, more), min(b.share, more)) })
