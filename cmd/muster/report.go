@@ -188,9 +188,9 @@ func (a *app) reportPeriod(ctx context.Context, q reports.Query, since time.Time
 }
 
 func (a *app) reportJobs(ctx context.Context, q reports.Query, jobs []string, f reportFlags) error {
-	all, err := q.Jobs(ctx, jobs...)
-	if err != nil {
-		return a.withoutHint(err)
+	all, missing := q.Jobs(ctx, jobs...)
+	if missing != nil && len(all) == 0 {
+		return a.withoutHint(missing)
 	}
 	for _, r := range all {
 		r.Notes = append(r.Notes, f.priceNotes()...)
@@ -208,7 +208,8 @@ func (a *app) reportJobs(ctx context.Context, q reports.Query, jobs []string, f 
 	} else if a.quiet {
 		verbosity = reports.Headline
 	}
-	return a.result(all, func(w io.Writer) { reports.Print(w, all, verbosity) })
+	err := a.result(all, func(w io.Writer) { reports.Print(w, all, verbosity) })
+	return cmp.Or(err, a.withoutHint(missing))
 }
 
 // priceNotes date the price of --instance, if that applies.

@@ -234,8 +234,9 @@ func (q Query) findAt(ctx context.Context, source Source, meanings [][]stagedJob
 	return found, notFound
 }
 
-// Jobs returns a report for each stage of the jobs.
+// Jobs returns a report for each stage of the jobs. If some jobs have no records, it returns the others' reports and an error.
 func (q Query) Jobs(ctx context.Context, jobs ...string) (all []*report.Report, err error) {
+	var notFound []error
 	history := sync.OnceValues(func() ([]control.Record, []control.HostRecords) { return q.ownRecords(ctx, time.Unix(1, 0)) })
 	for _, job := range jobs {
 		found, err := q.find(ctx, job)
@@ -245,6 +246,10 @@ func (q Query) Jobs(ctx context.Context, jobs ...string) (all []*report.Report, 
 				return nil, err
 			}
 			all = append(all, r)
+			continue
+		}
+		if isNotFound(err) {
+			notFound = append(notFound, err)
 			continue
 		}
 		if err != nil {
@@ -260,7 +265,7 @@ func (q Query) Jobs(ctx context.Context, jobs ...string) (all []*report.Report, 
 	for _, same := range groupBy(all, func(r *report.Report) string { return r.Job + " " + r.Stage }) {
 		distinct = append(distinct, same[0])
 	}
-	return distinct, nil
+	return distinct, errors.Join(notFound...)
 }
 
 // neighborsWithoutAgents returns the stages of the user's other jobs that waited on a node together with the given jobs, if no agent has

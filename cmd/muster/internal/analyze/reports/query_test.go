@@ -185,6 +185,14 @@ func TestJobsOnOneNodeAddUpToTheirPeriod(t *testing.T) {
 	}
 }
 
+func TestJobWithoutRecordsDoesNotHideTheOthers(t *testing.T) {
+	q := Query{Client: tasksOnOneNode{}, Own: tasksOnOneNode{"slurm-8", "slurm-9"}}
+	all, err := q.Jobs(t.Context(), "8", "77", "9")
+	if len(all) != 2 || !isNotFound(err) {
+		t.Errorf("%d reports, %v", len(all), err)
+	}
+}
+
 // askedNodes is a Source that keeps the nodes of the last request.
 type askedNodes struct{ nodes []string }
 
