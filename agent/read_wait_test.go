@@ -5,6 +5,7 @@ import (
 	"net"
 	"path/filepath"
 	"slices"
+	"sync"
 	"testing"
 	"time"
 
@@ -70,24 +71,35 @@ func TestReadsThatWaitForTheAgentAreCounted(t *testing.T) {
 			if fault == "pause" {
 				sockets = pausedSockets{sockets, from, from.Add(outage), t.Context().Done()}
 			}
-			img, lease, err := agent.OpenLeased(seam.WithSockets(t.Context(), sockets), agent.LeaseOptions{
-				Socket: filepath.Join(w.dir, n.name, "agent.sock"),
-				Direct: func(origin.Image) (fetch.Origin, error) { return noRoute{}, nil },
-			}, control.StageRequest{Job: "slurm-7", Image: w.image}, image.Options{Store: st})
-			w.must(err)
-			defer lease.Close()
-			defer img.Close()
+			var mounts [3]*image.Image
+			for i := range mounts {
+				img, lease, err := agent.OpenLeased(seam.WithSockets(t.Context(), sockets), agent.LeaseOptions{
+					Socket: filepath.Join(w.dir, n.name, "agent.sock"),
+					Direct: func(origin.Image) (fetch.Origin, error) { return noRoute{}, nil },
+				}, control.StageRequest{Job: "slurm-7", Image: w.image}, image.Options{Store: st})
+				w.must(err)
+				defer lease.Close()
+				defer img.Close()
+				mounts[i] = img
+			}
 
 			time.Sleep(time.Until(from))
 			if fault == "restart" {
 				n.stop()
 			}
-			for reported := time.Now(); time.Since(from) < outage; { // as a mount does whose reads are blocked
-				time.Sleep(time.Until(reported.Add(time.Second)))
-				added := time.Since(reported)
-				reported = time.Now()
-				img.Config().OnReadWait(added)
+			var reading sync.WaitGroup
+			for i, began := range []time.Duration{outage - time.Second, 0, 0} {
+				reading.Go(func() {
+					time.Sleep(began)
+					for reported := time.Now(); time.Since(from) < outage; { // as a mount does whose reads are blocked
+						time.Sleep(time.Until(reported.Add(time.Second)))
+						added := time.Since(reported)
+						reported = time.Now()
+						mounts[i].Config().OnReadWait(added)
+					}
+				})
 			}
+			reading.Wait()
 			if fault == "restart" {
 				n = w.start("n0", nil)
 			}

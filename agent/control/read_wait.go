@@ -27,8 +27,14 @@ type ReadWaitRequest struct {
 	Added time.Duration `json:"added"`
 	// Mounting is how long the caller has just taken to open a leased image. It adds to the record's StartWait.
 	Mounting time.Duration `json:"mounting,omitempty"`
-	// Expires, if set, makes the agent refuse the request after that time, because the caller may have timed out and will send Added again.
-	Expires time.Time `json:"expires,omitzero"`
+	// Periods, if any, replace Added. They include those of requests that were not answered; time that is reported twice counts once.
+	Periods []WaitPeriod `json:"periods,omitempty"`
+}
+
+// A WaitPeriod is a time in which reads have waited.
+type WaitPeriod struct {
+	End    time.Time     `json:"end"`
+	Length time.Duration `json:"length"`
 }
 
 // ReadWait tells the agent how much more time a mount's reads have spent waiting for data.
@@ -43,9 +49,6 @@ type waitRecorder interface {
 }
 
 func serveReadWait(s *Server, ctx context.Context, c Caller, q ReadWaitRequest) (struct{}, error) {
-	if !q.Expires.IsZero() && time.Now().After(q.Expires) { // gRPC's deadline counts from the request's arrival
-		return struct{}{}, &Error{Text: "the agent was paused", Code: CodeNoAgent}
-	}
 	if recorder, ok := s.Agent.(waitRecorder); ok {
 		return struct{}{}, recorder.ReadWait(ctx, c, q)
 	}

@@ -38,9 +38,9 @@ func (a AgentBlobs) Reject(d ztoc.Digest, r ztoc.Range, cause error) {
 }
 
 // ReadWait implements Source.
-func (a AgentBlobs) ReadWait(added time.Duration) (isDelivered bool) {
-	expires := time.Now().Add(reportTimeout / 2) // leaves time for the answer
-	return reportWait(a.Client, control.ReadWaitRequest{Job: a.Job, Added: added, Expires: expires})
+func (a AgentBlobs) ReadWait(q control.ReadWaitRequest) (isDelivered bool) {
+	q.Job = a.Job
+	return reportWait(a.Client, q)
 }
 
 // Temporary is true if there was no answer at all: the agent may be restarting.

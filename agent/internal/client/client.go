@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"time"
 
+	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/fetch"
 	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/origin"
@@ -18,7 +19,7 @@ type Source interface {
 	// Temporary reports whether a read that has failed should be repeated.
 	Temporary(error) bool
 	// ReadWait adds to the total read wait time in the job's record. It reports false if the agent is down or has not answered.
-	ReadWait(added time.Duration) (isDelivered bool)
+	ReadWait(control.ReadWaitRequest) (isDelivered bool)
 }
 
 // Open opens a staged image. The swarm has found its indexes, claims the ranges that it fetches, and lets read-ahead wait
@@ -27,7 +28,7 @@ func Open(ctx context.Context, img origin.Image, from Source, o image.Options) (
 	o.Repo, o.Unclaimed, o.PatientPrefetch, o.Temporary = nil, true, true, from.Temporary
 	notifyCaller, waits := o.OnReadWait, &waitReporter{send: from.ReadWait}
 	o.OnReadWait = func(added time.Duration) {
-		waits.add(added)
+		waits.report(added)
 		if notifyCaller != nil {
 			notifyCaller(added)
 		}

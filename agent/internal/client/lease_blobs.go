@@ -42,8 +42,8 @@ func (b leasedBlobs) Reject(d ztoc.Digest, r ztoc.Range, cause error) {
 }
 
 // ReadWait implements Source. The job waits whether or not the agent is its source now.
-func (b leasedBlobs) ReadWait(added time.Duration) (isDelivered bool) {
-	return AgentBlobs{Client: b.l.client, Job: b.l.firstJob}.ReadWait(added)
+func (b leasedBlobs) ReadWait(q control.ReadWaitRequest) (isDelivered bool) {
+	return AgentBlobs{Client: b.l.client, Job: b.l.firstJob}.ReadWait(q)
 }
 
 func (leasedBlobs) Temporary(err error) bool { return errors.Is(err, errSourceChanged) }

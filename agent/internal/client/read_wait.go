@@ -14,6 +14,8 @@ const (
 	reportTimeout = time.Second
 	// resendFor is how long after its last wait a mount keeps trying to report it.
 	resendFor = 10 * time.Minute
+	// maxPending bounds a request. Further waits lengthen its last period, which keeps their sum right.
+	maxPending = 64
 )
 
 // reportWait reports false if the agent is down or has not answered in time. After other errors, such as that of an earlier release
@@ -27,35 +29,36 @@ func reportWait(agent *control.Client, q control.ReadWaitRequest) (isDelivered b
 
 // A waitReporter keeps a mount's read waits until the agent has them. Reads wait longest while the agent is paused or restarting.
 type waitReporter struct {
-	send func(added time.Duration) (isDelivered bool)
+	send func(control.ReadWaitRequest) (isDelivered bool)
 
-	mu       sync.Mutex
-	pending  time.Duration
-	lastWait time.Time
-	resend   *time.Timer
+	mu      sync.Mutex
+	pending []control.WaitPeriod
+	resend  *time.Timer
 }
 
-func (w *waitReporter) add(added time.Duration) {
+// report sends the pending waits, and one that has just ended unless that is 0.
+func (w *waitReporter) report(added time.Duration) {
+	ended := time.Now()
 	w.mu.Lock()
-	w.pending, w.lastWait = w.pending+added, time.Now()
+	defer w.mu.Unlock()
 	if w.resend != nil {
 		w.resend.Stop()
 	}
-	w.mu.Unlock()
-	w.flush()
-}
-
-func (w *waitReporter) flush() {
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	if w.pending == 0 {
+	switch last := len(w.pending) - 1; {
+	case added <= 0:
+	case len(w.pending) < maxPending:
+		w.pending = append(w.pending, control.WaitPeriod{End: ended, Length: added})
+	default:
+		w.pending[last] = control.WaitPeriod{End: ended, Length: w.pending[last].Length + added}
+	}
+	if len(w.pending) == 0 {
 		return
 	}
-	isDelivered := w.send(w.pending)
+	isDelivered := w.send(control.ReadWaitRequest{Added: added, Periods: w.pending}) // releases up to 0.3.0 read only Added
 	switch {
 	case isDelivered:
-		w.pending = 0
-	case time.Since(w.lastWait) < resendFor:
-		w.resend = time.AfterFunc(reportTimeout, w.flush)
+		w.pending = nil
+	case time.Since(w.pending[len(w.pending)-1].End) < resendFor:
+		w.resend = time.AfterFunc(reportTimeout, func() { w.report(0) })
 	}
 }

@@ -25,7 +25,7 @@ func (sw *Swarm) OwnWait(ctx context.Context, c control.Caller, q control.OwnWai
 		return err
 	}
 	var account timeshare.Account
-	sw.Log.Waiting.Add(&account, took)
+	sw.Log.Waiting.Add(&account, took, time.Now())
 	r := control.Record{
 		ID: request.ID(), Job: request.Job, Image: request.Image, UID: int64(request.UID), Asked: control.Mounted, Step: request.Step,
 		Hosts: recordedHosts(request), Began: began, Boot: clock.Boot, Up: max(clock.Up-took, 0), WaitOnly: true,

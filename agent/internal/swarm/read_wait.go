@@ -2,19 +2,25 @@ package swarm
 
 import (
 	"fmt"
+	"sync"
 	"time"
 
 	"github.com/muster-hpc/muster/agent/control"
+	"github.com/muster-hpc/muster/agent/internal/memo"
+	"github.com/muster-hpc/muster/agent/internal/swarm/progress"
 	"github.com/muster-hpc/muster/internal/timeshare"
 )
 
 // ReadWait adds to the time that a job's reads have waited for data, for a mount that another process serves.
 func (sw *Swarm) ReadWait(c control.Caller, q control.ReadWaitRequest) error {
-	added := max(q.Added, 0)
 	if j := sw.Job(q.Job); j != nil && !j.restored && (c.Root() || c.UID == j.Request().UID) {
-		Blobs{Job: j}.ReadWait(added)
+		Blobs{Job: j}.ReadWait(q)
 		if q.Mounting > 0 {
 			j.AddMountWait(q.Mounting)
+		}
+		var added time.Duration
+		for _, p := range periodsOf(q) {
+			added += p.Length
 		}
 		// Save the record only after each second of waiting. It is saved at the end of the job anyway.
 		unsaved := time.Duration(j.unsavedReads.Add(int64(added)))
@@ -24,6 +30,7 @@ func (sw *Swarm) ReadWait(c control.Caller, q control.ReadWaitRequest) error {
 		}
 		return nil
 	}
+	periods := periodsOf(q)
 	return sw.History.Update(q.Job, func(r *control.Record) error {
 		if !c.Root() && int64(c.UID) != r.UID {
 			return fmt.Errorf("%w: stage %s is another user's", control.ErrRefused, q.Job)
@@ -32,8 +39,11 @@ func (sw *Swarm) ReadWait(c control.Caller, q control.ReadWaitRequest) error {
 			return nil
 		}
 		var account timeshare.Account
-		sw.Log.Waiting.Add(&account, min(added, time.Since(r.Began)))
-		r.Waits.Reads += added
+		for _, p := range periods {
+			added := sw.savedReads.add(r, p)
+			sw.Log.Waiting.Add(&account, added, p.End)
+			r.Waits.Reads += added
+		}
 		if r.Share != nil {
 			r.Share.Reads += sw.Log.Waiting.Share(&account, true)
 		}
@@ -42,9 +52,44 @@ func (sw *Swarm) ReadWait(c control.Caller, q control.ReadWaitRequest) error {
 }
 
 // ReadWait adds to the time that the job's reads have waited for data, for a mount that this process serves.
-func (b Blobs) ReadWait(added time.Duration) (isDelivered bool) {
+func (b Blobs) ReadWait(q control.ReadWaitRequest) (isDelivered bool) {
 	if delaysAJob(b.Job.Request()) {
-		b.Job.Progress.AddReadWait(b.Job.waiting, added)
+		for _, p := range periodsOf(q) {
+			b.Job.Progress.AddReadWait(b.Job.waiting, p.Length, p.End)
+		}
 	}
 	return true
+}
+
+// periodsOf returns a request's waits, within the limits of what a caller may claim.
+func periodsOf(q control.ReadWaitRequest) (all []control.WaitPeriod) {
+	now, periods := time.Now(), q.Periods
+	if len(periods) == 0 {
+		periods = []control.WaitPeriod{{End: now, Length: q.Added}}
+	}
+	bounded := func(d time.Duration) time.Duration { return min(max(d, 0), progress.MaxWaited) }
+	for _, p := range periods {
+		all = append(all, control.WaitPeriod{End: now.Add(-bounded(now.Sub(p.End))), Length: bounded(p.Length)})
+	}
+	return all
+}
+
+// savedReads merges the read waits of stages that exist only as records, as after a restart. The zero value is ready to use.
+type savedReads struct {
+	mu      sync.Mutex
+	byStage memo.Map[string, *timeshare.Union]
+}
+
+// add returns the part of a period that the record lacks.
+func (s *savedReads) add(r *control.Record, p control.WaitPeriod) time.Duration {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	key := fmt.Sprint(r.ID, " ", r.Began.UnixNano())
+	reads, ok := s.byStage.Get(key)
+	if !ok {
+		reads = new(timeshare.Union)
+	}
+	s.byStage.Put(key, reads, time.Hour)
+	end := p.End.Sub(r.Began)
+	return reads.Add(max(0, end-p.Length), end)
 }

@@ -60,6 +60,7 @@ type Swarm struct {
 	policyFailed atomic.Int64            // Unix time
 	disk         *diskShare
 	downloads    downloads
+	savedReads   savedReads
 	// leftCrowd lets this node delay its next announcement of cached layers; see Holdings. It is set when a job ends with an incomplete
 	// download and this node's index in the job is at least cluster.EnoughHolders. The nodes with lower indexes announce the same layers
 	// immediately, which gives peers enough sources.

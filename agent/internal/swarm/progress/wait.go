@@ -34,11 +34,12 @@ type waitLog struct {
 	downtimeSeen time.Duration // Tracker.downtime when the job last waited
 	spansSeen    time.Duration // the sum of the spans at that time
 
-	reads    time.Duration
-	lastRead time.Duration // when reads were last reported
-	streak   time.Duration // for which reads had waited without a pause by then
-	writes   time.Duration // of the node's cache, while reads waited
-	written  time.Duration // the node's write time from the operation's start until lastRead
+	readPeriods timeshare.Union
+	reads       time.Duration
+	lastRead    time.Duration // when reads were last reported
+	streak      time.Duration // for which reads had waited without a pause by then
+	writes      time.Duration // of the node's cache, while reads waited
+	written     time.Duration // the node's write time from the operation's start until lastRead
 
 	startAccount, readAccount timeshare.Account // guarded by the node's telemetry.Waiting
 }
@@ -132,12 +133,13 @@ func (t *Tracker) AddMountWait(metric *telemetry.Waiting, took time.Duration) {
 	}
 }
 
-// AddReadWait records that a mount's reads have just waited. Waits of several mounts that overlap count once.
-func (t *Tracker) AddReadWait(metric *telemetry.Waiting, added time.Duration) {
+// AddReadWait records that a mount's reads have waited until some moment. Waits that overlap count once.
+func (t *Tracker) AddReadWait(metric *telemetry.Waiting, length time.Duration, ended time.Time) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	w, now := &t.waits, time.Since(t.Began)
-	added = min(added, now-w.lastRead)
+	w, end := &t.waits, ended.Sub(t.Began)
+	length = min(length, end)
+	added, now := w.readPeriods.Add(end-length, end), max(end, w.lastRead)
 	written, _ := t.written()
 	written -= t.baseline.write
 	since := w.lastRead
@@ -156,7 +158,7 @@ func (t *Tracker) AddReadWait(metric *telemetry.Waiting, added time.Duration) {
 		t.noteDowntime(w.streak)
 	}
 	w.reads, w.lastRead = w.reads+added, now
-	metric.Add(&w.readAccount, added)
+	metric.Add(&w.readAccount, length, ended)
 }
 
 // awaitedDowntime returns as much of the registry's downtime as the job may have waited for: in its spans, or in reads that have

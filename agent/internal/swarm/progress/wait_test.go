@@ -94,7 +94,7 @@ func TestDowntimeCountsOnlyIfReadsWaitedForIt(t *testing.T) {
 			time.Sleep(later + time.Millisecond)
 			for range 6 {
 				time.Sleep(time.Second)
-				p.AddReadWait(metric, time.Second)
+				p.AddReadWait(metric, time.Second, time.Now())
 			}
 			if w, _ := p.StartWait(); w.Downtime != want {
 				t.Errorf("reads began after %v: %v of downtime", later, w.Downtime)

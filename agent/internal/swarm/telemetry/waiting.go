@@ -33,9 +33,12 @@ func (w *Waiting) End(a *timeshare.Account) {
 	w.update(func() { w.active = slices.DeleteFunc(w.active, func(b *timeshare.Account) bool { return a == b }) })
 }
 
-// Add notes a wait that has just ended.
-func (w *Waiting) Add(a *timeshare.Account, d time.Duration) {
-	w.update(func() { w.ledger.Claim(w.counted-d, w.counted, a) })
+// Add notes a wait that has ended.
+func (w *Waiting) Add(a *timeshare.Account, d time.Duration, ended time.Time) {
+	w.update(func() {
+		end := min(w.counted, ended.Sub(w.epoch))
+		w.ledger.Claim(end-d, end, a)
+	})
 }
 
 // Share returns an account's part of the time. A final share is not reduced by waits that others report later.
