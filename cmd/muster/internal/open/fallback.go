@@ -196,7 +196,7 @@ func (s *start) tell(sentence string) {
 	}
 	subject := subjectOf(s.ref)
 	if s.launch.Job != "" { // the claim below is not recorded if the home directory is read-only
-		earlier := countStart(s.options.Store, fmt.Sprintln("fallback", s.launch.Job, subject))
+		earlier := countStart(s.options.Store, fmt.Sprintln("fallback", s.launch.Job, os.Getenv("SLURM_RESTART_COUNT"), subject))
 		if earlier > 0 { // it must leave the claim to the node's first task, which would otherwise lose it and stay silent too
 			return
 		}

@@ -222,12 +222,29 @@ func TestFallbackIsToldIfALaterTaskOvertakesTheFirst(t *testing.T) {
 	must(t, err)
 	defer cache.Close()
 	s.options.Store = cache
-	firstTask := newMarker(cache, "start", 0, fmt.Sprintln("fallback", "7", subjectOf(s.ref)))
+	firstTask := newMarker(cache, "start", 0, fmt.Sprintln("fallback", "7", "", subjectOf(s.ref)))
 	firstTask.set(true)
 	s.tell("app was slow")
 	firstTask.set(false) // so that the next call is that task's
 	s.tell("app was slow")
 	if got := seen.String(); got != "muster: app was slow\n" {
 		t.Errorf("the job prints %q", got)
+	}
+}
+
+func TestRequeuedJobIsToldAgain(t *testing.T) {
+	var seen bytes.Buffer
+	s := &start{Opener: newOpener(t), name: "app", launch: launch.Launch{Job: "7"}}
+	s.Notify = PrintTo(&seen)
+	cache, err := store.Open(t.TempDir(), store.Options{AllowNetwork: true})
+	must(t, err)
+	defer cache.Close()
+	s.options.Store = cache
+	for _, restarts := range []string{"", "", "1", "1"} {
+		t.Setenv("SLURM_RESTART_COUNT", restarts)
+		s.tell("app was slow")
+	}
+	if got := seen.String(); strings.Count(got, "\n") != 2 {
+		t.Errorf("two runs print %q", got)
 	}
 }

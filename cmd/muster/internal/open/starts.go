@@ -1,6 +1,7 @@
 package open
 
 import (
+	"crypto/rand"
 	"fmt"
 	"io"
 
@@ -46,11 +47,27 @@ func (m marker) set(on bool) (was bool) {
 	return was
 }
 
+// claim sets the marker, and reports whether it was clear. Of several processes that claim it at once, only one succeeds.
+func (m marker) claim() bool {
+	if m.isSet() {
+		return false
+	}
+	token := rand.Text()
+	own := newMarker(m.cache, "claim", token)
+	own.setText(token)
+	defer own.set(false)
+	if err := m.cache.Link(store.KindRef, own.key, m.key); err != nil { // some file systems have no hard links
+		return !m.set(true)
+	}
+	winner := m.text()
+	return winner == token || winner == ""
+}
+
 // countStart counts a start, and returns the number of earlier ones with that name, up to maxSharedStarts.
 func countStart(cache *store.Store, name string) (earlier int) {
 	for earlier := range maxSharedStarts {
-		counted := newMarker(cache, "start", earlier, name).set(true)
-		if !counted {
+		isFirst := newMarker(cache, "start", earlier, name).claim()
+		if isFirst {
 			return earlier
 		}
 	}
