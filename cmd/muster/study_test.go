@@ -190,6 +190,17 @@ func TestStudyTurnsTheWrapperOff(t *testing.T) {
 	}
 }
 
+func TestStudyKeepsNothingInTheHomeDirectory(t *testing.T) {
+	c := newCLI(t, 0, images.RunConfig{})
+	file, cache := filepath.Join(c.dir, "study.yaml"), t.TempDir()
+	t.Setenv("XDG_CACHE_HOME", cache)
+	write(t, file, "uri: "+c.registry().Addr+"/study\nsizes: [{total: 6MB}]\nlayers: [{exact: 1}]\niterations: 1\n")
+	c.ok("study", file, "-o", t.TempDir(), "--strategies", "muster-lazy")
+	if kept, _ := filepath.Glob(cache + "/muster-indexes/*"); len(kept) > 0 {
+		t.Errorf("the next run would find %v", kept)
+	}
+}
+
 func TestStudyIgnoresApptainersCache(t *testing.T) {
 	c := newCLI(t, 0, images.RunConfig{})
 	proxy, file := c.registry(), filepath.Join(c.dir, "study.yaml")

@@ -36,8 +36,14 @@ const (
 // A Dir is the path of a user's index directory. It is a read-only origin.IndexLocation; the For method returns a writable one.
 type Dir string
 
+// NoHomeVariable, if set, makes Home return "". A study sets it, because XDG_CACHE_HOME may also hold a credential helper's token.
+const NoHomeVariable = "_MUSTER_NO_HOME_INDEXES"
+
 // Home returns the index directory below os.UserCacheDir, usually ~/.cache, or "" if the user has no cache directory.
 func Home() Dir {
+	if os.Getenv(NoHomeVariable) != "" {
+		return ""
+	}
 	cache, err := os.UserCacheDir()
 	// Do not use /root/.cache. Every node has its own /root, so no other node would find the entries there.
 	if err != nil || !filepath.IsAbs(cache) || cache == "/root/.cache" {

@@ -13,6 +13,7 @@ import (
 
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/cmd/muster/internal/cli/input"
+	"github.com/muster-hpc/muster/cmd/muster/internal/userindex"
 	"github.com/muster-hpc/muster/internal/errtext"
 )
 
@@ -36,6 +37,7 @@ const lazyStrategy = "muster-lazy"
 func coldMuster(args ...string) []string {
 	return append([]string{
 		"env", "XDG_STATE_HOME={dir}/state", "APPTAINER_CACHEDIR={dir}/apptainer", "SINGULARITY_CACHEDIR={dir}/apptainer",
+		userindex.NoHomeVariable + "=1",
 		"{muster}", "--store-dir", "{dir}/store", "--run-share=false", "--index-location=", "--index-push=false",
 	}, args...)
 }
