@@ -105,6 +105,8 @@ func TestReadsThatWaitForTheAgentAreCounted(t *testing.T) {
 			}
 			time.Sleep(30 * time.Second)
 
+			mounts[0].Config().OnReadWait(5 * time.Second)
+
 			var reads time.Duration
 			w.must(n.client.Records(t.Context(), control.RecordsRequest{Job: "slurm-7"}, func(e control.RecordsEvent) {
 				for _, h := range e.Hosts {
@@ -113,8 +115,8 @@ func TestReadsThatWaitForTheAgentAreCounted(t *testing.T) {
 					}
 				}
 			}))
-			if (reads - outage).Abs() > outage/10 {
-				t.Errorf("reads have waited %v, and the records have %v", outage, reads)
+			if want := outage + 5*time.Second; (reads - want).Abs() > want/10 {
+				t.Errorf("reads have waited %v, and the records have %v", want, reads)
 			}
 		})
 	}

@@ -47,15 +47,21 @@ type Lease struct {
 	cancel context.CancelFunc
 	ended  chan struct{}
 	// These are set before the image is opened.
-	firstJob   string // the stage whose record has the job's waits, also after a renewal
 	donors     []ztoc.Digest
 	uncached   bool
 	onFileRead func(bytes int64) // nil unless direct reads a file
 
 	mu      sync.Mutex
 	term    term
+	stages  leasedStages
 	revoked bool
 	image   *image.Image // nil while it is being opened
+}
+
+// leasedStages are the last two stages that a lease has had.
+type leasedStages struct {
+	earlier, latest string
+	since           time.Time // when latest replaced earlier
 }
 
 // OpenLeased opens an image through the node's agent. Each node in q.Hosts makes the same call. Of o, the store and the
@@ -122,7 +128,7 @@ func (l *Lease) open(ctx context.Context, g grant, lo LeaseOptions, o image.Opti
 	}
 	// A directory is large, and is read from its source without the agent. An image's layers must outlast a registry's outage.
 	o.Uncached = g.resolved.IsDirectory() && g.Store != "" && !isSameDir(g.Store, o.Store.Dir())
-	l.firstJob, l.uncached = g.term.job, o.Uncached
+	l.uncached = o.Uncached
 	o.ShortReadAhead = o.Alone && g.resolved.Ref.File != "" && !g.resolved.IsDirectory()
 	var err error
 	if l.direct, err = directSource(g.resolved, lo, o.Store); err != nil {
@@ -297,6 +303,9 @@ func (l *Lease) beginTerm(ctx context.Context, job string) term {
 	defer l.mu.Unlock()
 	if l.term.end != nil {
 		l.term.end(nil)
+	}
+	if job != "" {
+		l.stages = leasedStages{earlier: l.stages.latest, latest: job, since: time.Now()}
 	}
 	l.term.job = job
 	l.term.ctx, l.term.end = context.WithCancelCause(ctx)

@@ -41,9 +41,20 @@ func (b leasedBlobs) Reject(d ztoc.Digest, r ztoc.Range, cause error) {
 	}
 }
 
-// ReadWait implements Source. The job waits whether or not the agent is its source now.
+// ReadWait implements Source. The waits from before a renewal belong to the stage that the lease had lost.
 func (b leasedBlobs) ReadWait(q control.ReadWaitRequest) (isDelivered bool) {
-	return AgentBlobs{Client: b.l.client, Job: b.l.firstJob}.ReadWait(q)
+	b.l.mu.Lock()
+	stages := b.l.stages
+	b.l.mu.Unlock()
+	earlier := slices.DeleteFunc(slices.Clone(q.Periods), func(p control.WaitPeriod) bool { return p.End.After(stages.since) })
+	if stages.earlier != "" && len(earlier) > 0 {
+		isDelivered = AgentBlobs{Client: b.l.client, Job: stages.earlier}.ReadWait(control.ReadWaitRequest{Periods: earlier})
+		q.Periods = q.Periods[len(earlier):]
+		if !isDelivered || len(q.Periods) == 0 {
+			return isDelivered
+		}
+	}
+	return AgentBlobs{Client: b.l.client, Job: stages.latest}.ReadWait(q)
 }
 
 func (leasedBlobs) Temporary(err error) bool { return errors.Is(err, errSourceChanged) }

@@ -49,7 +49,7 @@ func (w *waitReporter) report(added time.Duration) {
 	case len(w.pending) < maxPending:
 		w.pending = append(w.pending, control.WaitPeriod{End: ended, Length: added})
 	default:
-		w.pending[last] = control.WaitPeriod{End: ended, Length: w.pending[last].Length + added}
+		w.pending[last] = control.WaitPeriod{End: w.pending[last].End.Add(added), Length: w.pending[last].Length + added}
 	}
 	if len(w.pending) == 0 {
 		return

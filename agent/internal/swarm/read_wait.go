@@ -14,13 +14,9 @@ import (
 // ReadWait adds to the time that a job's reads have waited for data, for a mount that another process serves.
 func (sw *Swarm) ReadWait(c control.Caller, q control.ReadWaitRequest) error {
 	if j := sw.Job(q.Job); j != nil && !j.restored && (c.Root() || c.UID == j.Request().UID) {
-		Blobs{Job: j}.ReadWait(q)
+		added := j.addReadWaits(q)
 		if q.Mounting > 0 {
 			j.AddMountWait(q.Mounting)
-		}
-		var added time.Duration
-		for _, p := range periodsOf(q) {
-			added += p.Length
 		}
 		// Save the record only after each second of waiting. It is saved at the end of the job anyway.
 		unsaved := time.Duration(j.unsavedReads.Add(int64(added)))
@@ -41,7 +37,9 @@ func (sw *Swarm) ReadWait(c control.Caller, q control.ReadWaitRequest) error {
 		var account timeshare.Account
 		for _, p := range periods {
 			added := sw.savedReads.add(r, p)
-			sw.Log.Waiting.Add(&account, added, p.End)
+			if added > 0 { // the part that was counted before is settled
+				sw.Log.Waiting.Add(&account, min(p.Length, p.End.Sub(r.Began)), p.End)
+			}
 			r.Waits.Reads += added
 		}
 		if r.Share != nil {
@@ -53,12 +51,19 @@ func (sw *Swarm) ReadWait(c control.Caller, q control.ReadWaitRequest) error {
 
 // ReadWait adds to the time that the job's reads have waited for data, for a mount that this process serves.
 func (b Blobs) ReadWait(q control.ReadWaitRequest) (isDelivered bool) {
-	if delaysAJob(b.Job.Request()) {
-		for _, p := range periodsOf(q) {
-			b.Job.Progress.AddReadWait(b.Job.waiting, p.Length, p.End)
-		}
-	}
+	b.Job.addReadWaits(q)
 	return true
+}
+
+// addReadWaits returns the time that had not been reported before.
+func (j *Job) addReadWaits(q control.ReadWaitRequest) (added time.Duration) {
+	if !delaysAJob(j.Request()) {
+		return 0
+	}
+	for _, p := range periodsOf(q) {
+		added += j.Progress.AddReadWait(j.waiting, p.Length, p.End)
+	}
+	return added
 }
 
 // periodsOf returns a request's waits, within the limits of what a caller may claim.

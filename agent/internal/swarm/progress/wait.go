@@ -133,8 +133,8 @@ func (t *Tracker) AddMountWait(metric *telemetry.Waiting, took time.Duration) {
 	}
 }
 
-// AddReadWait records that a mount's reads have waited until some moment. Waits that overlap count once.
-func (t *Tracker) AddReadWait(metric *telemetry.Waiting, length time.Duration, ended time.Time) {
+// AddReadWait records that a mount's reads have waited until some moment. It returns the part that no other wait overlaps.
+func (t *Tracker) AddReadWait(metric *telemetry.Waiting, length time.Duration, ended time.Time) time.Duration {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	w, end := &t.waits, ended.Sub(t.Began)
@@ -159,6 +159,7 @@ func (t *Tracker) AddReadWait(metric *telemetry.Waiting, length time.Duration, e
 	}
 	w.reads, w.lastRead = w.reads+added, now
 	metric.Add(&w.readAccount, length, ended)
+	return added
 }
 
 // awaitedDowntime returns as much of the registry's downtime as the job may have waited for: in its spans, or in reads that have
