@@ -87,9 +87,11 @@ func (q Query) note(format string, args ...any) {
 	}
 }
 
-func isNotFound(err error) bool {
+func isNotFound(err error) bool { return hasCode(err, control.CodeNotFound) }
+
+func hasCode(err error, code int) bool {
 	e, ok := errors.AsType[*control.Error](err)
-	return ok && e.Code == control.CodeNotFound
+	return ok && e.Code == code
 }
 
 // A recordedJob is the stages of one job, and what its nodes have recorded of them.
@@ -248,7 +250,7 @@ func (q Query) Jobs(ctx context.Context, jobs ...string) (all []*report.Report, 
 			all = append(all, r)
 			continue
 		}
-		if isNotFound(err) {
+		if isNotFound(err) || hasCode(err, control.CodeNoAgent) {
 			notFound = append(notFound, err)
 			continue
 		}
