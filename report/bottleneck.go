@@ -99,7 +99,8 @@ func slowLink(hosts []Host, seconds float64) string {
 	// A peer's slow link would look the same to a node that has not asked the origin, but also to the other nodes.
 	isOnlyOne := len(slow) == 1 && len(hosts) > 2
 	for _, h := range slow {
-		if h.Bytes.Origin > 0 || isOnlyOne {
+		isOriginSlowToo := h.Bytes.Origin > 0 && workOf(h).origins <= faster*workOf(h).pace
+		if isOriginSlowToo || isOnlyOne {
 			return h.Host
 		}
 	}
@@ -170,7 +171,10 @@ func slowLinks(r *Report) Delay {
 func slowDiskCause(node string) string { return "node " + node + " was slow to write to its disk" }
 
 func (e explainer) slowLinkDelay(nodes ...string) Delay {
-	const effect = " received data slowly from all sources"
+	effect := " received data slowly from all sources"
+	if originOf(e.r.Image) == sourceFileSystem {
+		effect = " received data slowly from the other nodes"
+	}
 	if len(nodes) == 1 {
 		return Delay{Kind: CauseLink, Cause: "node " + nodes[0] + effect, Remedy: e.by.aboutNode(CauseLink, nodes[0])}
 	}

@@ -29,7 +29,7 @@ func compareHosts(run []*visit, hosts map[string]SlowHost) {
 	var waits []float64
 	for _, v := range compared {
 		h := Host{Host: v.State.Host, Start: time.Duration(v.start - run[0].start).Seconds(), Took: v.took(), Work: v.Work}
-		h.Bytes.Sources = v.State.Bytes
+		h.Bytes.Sources, h.readsFiles = v.State.Bytes, originOf(v.Image) == sourceFileSystem
 		if reads > start {
 			h.Work, h.ReadWait = v.Waits.Work, v.reads()
 		}

@@ -140,6 +140,8 @@ type Host struct {
 	Prefetched int64 `json:"prefetched,omitempty"`
 
 	rendezvous float64 // the part of Took in which the host waited for the others to ask for the image
+	// readsFiles says that the origin is a file system, which may have a network of its own.
+	readsFiles bool
 	request    float64 // the part of StartWait before the request reached the agent
 	laterSteps float64 // the part of StartWait after the image was ready
 }
@@ -205,6 +207,7 @@ func (r *Report) add(v *visit, e *Earlier) {
 		Phases: map[string]float64{}, Bytes: Sources{c.State.Bytes, c.State.Sent}, Late: c.State.Late, Work: c.Work, Bound: c.Bound.Seconds(), Earlier: e,
 		ReadWait: v.reads(), StartWait: length(v.own), Idle: v.cost.forPeer, Overlap: v.overlap(), Prefetched: measured(c).Prefetched,
 		rendezvous: v.phases[control.PartRendezvous], laterSteps: v.laterSteps(), request: v.phases[phaseRequest],
+		readsFiles: originOf(c.Image) == sourceFileSystem,
 	}
 	for _, name := range Phases {
 		if t, ok := c.State.At(points[name]); ok {

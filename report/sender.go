@@ -29,7 +29,11 @@ func measuredSender(hosts []Host, seconds float64) (sender string) {
 	for _, h := range hosts {
 		peer := h.Work.SlowestPeer
 		waited := peer.Waited.Seconds()
-		isOutpaced := faster*rate(peer.Bytes, waited) <= max(peer.OthersRate, workOf(h).origins)
+		otherRate := peer.OthersRate
+		if otherRate == 0 && !h.readsFiles { // another peer is better evidence, because the origin may be on another network
+			otherRate = workOf(h).origins
+		}
+		isOutpaced := faster*rate(peer.Bytes, waited) <= otherRate
 		if !isOutpaced || waited < noticeable*seconds {
 			continue
 		}

@@ -225,7 +225,9 @@ func why(h Host, hosts map[string]Host, mid worked, more float64, source string)
 // lostOnLink returns the seconds that a host lost because data reached it more slowly than the median host, whatever the source.
 func lostOnLink(h Host, mid worked) float64 {
 	w, usual := workOf(h), usualPace(h, mid)
-	if w.pace == 0 || w.pace >= lower*usual || w.origins > faster*w.pace {
+	hasOnlySlowPeers := h.readsFiles && h.Work.SlowestPeer.OthersRate > 0 // a fast file system says nothing about the link to them
+	isClearedByOrigin := w.origins > faster*w.pace && !hasOnlySlowPeers
+	if w.pace == 0 || w.pace >= lower*usual || isClearedByOrigin {
 		return 0
 	}
 	return float64(h.Work.Paced) * (1/w.pace - 1/usual)
