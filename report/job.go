@@ -62,7 +62,7 @@ func OfJob(stages []control.Record, answers []control.HostRecords, price float64
 		r.addUnasked(others)
 		r.noteIncompleteRuns(others)
 		r.sum(latest, others, price)
-		r.explain(routeOf(stage, r.Hosts), latest, others, ofImage[latest[0].Image])
+		r.explain(routeOf(stage, latest), latest, others, ofImage[latest[0].Image])
 		all = append(all, r)
 	}
 	return all, nil

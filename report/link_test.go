@@ -93,3 +93,32 @@ func TestBothSlowLinksAreNamed(t *testing.T) {
 		t.Errorf("%v, %+v", err, r.Delays)
 	}
 }
+
+// The figures are those of a real job, whose last node had a slow link to the others, and a fast one to the file system.
+func TestFastFileSystemDoesNotClearANodesLink(t *testing.T) {
+	const ms = time.Millisecond
+	for _, lateness := range []time.Duration{1400 * ms, 2900 * ms} {
+		stage, hosts := stageOf(4)
+		stage.Job, stage.Image, stage.Asked = "slurm-1", "/home/ada/llama", control.Mounted
+		for i := range hosts {
+			r := &hosts[i].Records[0]
+			r.State.Took, r.State.Phases, r.State.Mount, r.Work = 270*ms, nil, "/mnt", control.Work{}
+			r.State.Bytes, r.StartWait = control.Sources{Origin: 8e6, Peer: 24e6}, &control.StartWait{Spans: []control.Phase{{End: 270 * ms}}, SharedDir: true}
+			slowest := control.PeerWork{Host: "node0003", Waited: lateness, Bytes: 2e6, OthersRate: 500e6}
+			r.Waits = control.Waits{Reads: 3400 * ms, Work: control.Work{Origin: 150 * ms, Peer: 1200 * ms, Paced: 21e6, SlowestPeer: slowest}}
+		}
+		slow := &hosts[3].Records[0].Waits
+		slow.Reads, slow.Work.Peer = 9400*ms, 10400*ms
+		slow.Work.SlowestPeer = control.PeerWork{Host: "node0001", Waited: 9900 * ms, Bytes: 7.6e6, OthersRate: 0.9e6}
+		r, err := report.Of(stage, hosts, 0)
+		if err != nil || r.Reads.Source != "network link of node node0003" {
+			t.Errorf("%v, %+v", err, r.Reads)
+		}
+
+		slow.Work = control.Work{}
+		r, err = report.Of(stage, hosts, 0)
+		if err != nil || strings.Contains(r.Delays[0].Remedy, "--image-ready") { // srun refuses that option without an image
+			t.Errorf("%v, %+v", err, r.Delays)
+		}
+	}
+}

@@ -21,9 +21,9 @@ type route struct {
 // podsRunning is the readiness level that the report of a Kubernetes Job uses.
 const podsRunning control.Ready = "running"
 
-func routeOf(stage control.Record, hosts []Host) route {
+func routeOf(stage control.Record, run []*visit) route {
 	by := route{agentless: stage.Agentless, job: stage.Job, nodes: hostNames(stage.Hosts)}
-	by.mounted = stage.Within == "" && slices.ContainsFunc(hosts, func(h Host) bool { return h.Mount != "" })
+	by.mounted = stage.Within == "" && slices.ContainsFunc(run, func(v *visit) bool { return v.State.Mount != "" && !measured(v.Record).SharedDir })
 	switch prefix, _, _ := strings.Cut(stage.Job, "-"); {
 	case stage.Asked == podsRunning:
 		by.scheduler = "kubernetes"

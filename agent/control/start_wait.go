@@ -10,6 +10,8 @@ type StartWait struct {
 	Spans []Phase `json:"spans,omitempty"`
 	// Beforehand says that only 'muster stage --no-mount' has waited, outside any job.
 	Beforehand bool `json:"beforehand,omitempty"`
+	// SharedDir says that a step has mounted a shared directory, which no prolog stages and no readiness option covers.
+	SharedDir bool `json:"sharedDir,omitempty"`
 	// IdleNodes is as in StageRequest.
 	IdleNodes int `json:"idleNodes,omitempty"`
 	// Released is when the job ended on the node, or 0.

@@ -70,6 +70,7 @@ func (j *Job) addWaits(r *control.Record) {
 	}
 	s, q := &r.State, j.Request()
 	r.StartWait.IdleNodes, r.StartWait.CredentialHelper = q.IdleNodes, q.CredentialHelper
+	r.StartWait.SharedDir = q.OwnFiles && !q.Leased && !j.traits().Member
 	if w := r.StartWait; q.ForCopy && s.Phase != control.PhaseFailed {
 		w.Fetching = j.Progress.RegistryBusy.Elapsed()
 		for i, span := range w.Spans {
