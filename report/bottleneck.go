@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"maps"
 	"slices"
+	"strings"
 
 	"github.com/muster-hpc/muster/jobhooks/hostlist"
 )
@@ -178,8 +179,8 @@ func (e explainer) slowLinkDelay(nodes ...string) Delay {
 	if len(nodes) == 1 {
 		return Delay{Kind: CauseLink, Cause: "node " + nodes[0] + effect, Remedy: e.by.aboutNode(CauseLink, nodes[0])}
 	}
-	list := hostlist.Fold(nodes)
-	return Delay{Kind: CauseLink, Cause: "nodes " + list + effect, Remedy: e.by.exclude("these nodes", list) + ", and ask the administrator to check their network links"}
+	exclude := e.by.exclude("these nodes", strings.Join(nodes, ",")) // brackets would need quotes
+	return Delay{Kind: CauseLink, Cause: "nodes " + hostlist.Fold(nodes) + effect, Remedy: exclude + ", and ask the administrator to check their network links"}
 }
 
 // noticeable is the share of a delay from which a node's wait is evidence for its cause.

@@ -89,7 +89,7 @@ func TestBothSlowLinksAreNamed(t *testing.T) {
 		r.State.Phases = append(r.State.Phases, control.Phase{Name: control.PointIndexed, Start: 7200 * ms, End: 7200 * ms})
 	}
 	r, err := report.Of(stage, hosts, 0)
-	if err != nil || !strings.Contains(r.Delays[0].Cause, "nodes node[0000-0001] received") || !strings.Contains(r.Delays[0].Remedy, `'--exclude=node\[0000-0001\]'`) {
+	if err != nil || !strings.Contains(r.Delays[0].Cause, "nodes node[0000-0001] received") || !strings.Contains(r.Delays[0].Remedy, "'--exclude=node0000,node0001'") {
 		t.Errorf("%v, %+v", err, r.Delays)
 	}
 }
