@@ -43,6 +43,15 @@ func TestMustersRunsShowSlowLinks(t *testing.T) {
 	}
 }
 
+// A study's small images do not reach a link's full rate, so a larger one may be somewhat faster.
+func TestRangeExtendsBelowAFittedLink(t *testing.T) {
+	events := slices.Concat(timedRuns("skopeo-umoci", 4, 5e6, "+origin=20000000"), timedRuns(completeStart, 4, 5e6, ""))
+	e := estimateFrom(t, 4, Use{}, events)
+	if got, factor := e.Outcome(StrategyFirst).Median, parameterOf(e, ParamPullFactor); got.Low > 0.9*got.Mid {
+		t.Errorf("%+v with %+v", got, factor)
+	}
+}
+
 func TestLinksAreNotSlowWithoutEvidence(t *testing.T) {
 	partlyCached := timedRuns("podman", 1, 20e6, "cached")[2:]
 	var contended []Event
