@@ -33,6 +33,7 @@ var (
 type scriptReader struct {
 	job          *Job
 	shell        *shell
+	inGroups     map[groupUse]int  // the nodes that steps have needed an image on
 	components   []options         // the directives of each component of the job
 	written      map[string]source // the files that the script pulls, builds or copies, by fileKey; pulled ones also by base name
 	containers   map[string]source // enroot's containers, by name
@@ -53,7 +54,7 @@ func newScriptReader(j *Job, components []options) *scriptReader {
 		sh.vars["SLURM_NNODES"], sh.vars["SLURM_JOB_NUM_NODES"] = nodes, nodes
 	}
 	return &scriptReader{
-		job: j, shell: sh, components: components, inBackground: map[string]int{},
+		job: j, shell: sh, components: components, inBackground: map[string]int{}, inGroups: map[groupUse]int{},
 		written: map[string]source{}, containers: map[string]source{}, cached: map[string]bool{}, selections: map[string]bool{},
 		searched: map[string]bool{},
 	}
@@ -90,6 +91,7 @@ func (r *scriptReader) command(at place, c command) {
 	if words[0] == "break" && !at.inLoop && len(r.job.Images) > 0 {
 		r.job.note(fmt.Sprintf("Line %d: the loop is assumed to run to its end.", at.line))
 	}
+	part := 0 // of srun A : B
 	for isProgram, launched, takesQuoted := true, false, false; len(words) > 0; {
 		word, name := words[0], path.Base(words[0])
 		words = words[1:]
@@ -139,6 +141,10 @@ func (r *scriptReader) command(at place, c command) {
 			o := options{}
 			words = o.read(words)
 			r.addPyxisDefaults(o)
+			if word == ":" {
+				part++
+				r.placePart(o, part)
+			}
 			outer.flow = at.flow // parallel and xargs repeat the step
 			at = r.step(outer, o)
 			at = r.launch(at, r.withoutImpliedNodes(o))

@@ -28,6 +28,7 @@ type place struct {
 	tasks      int         // A node runs the command so many times at once; 0 means once. See also unknownTasks.
 	assumption string      // Why the nodes are a guess, as part of a note; empty if they are known.
 	container  bool        // The command runs in a container whose image is already counted.
+	groups     []int       // The components of a heterogeneous job that the step runs on, if known.
 	submission *submission // The background job or step that runs the command, or nil if the script waits for the command.
 }
 
@@ -145,9 +146,10 @@ func (r *scriptReader) ranksPerNode(args []string) int {
 func (r *scriptReader) step(at place, o options) place {
 	jobNodes := at.nodes
 	at.assumption = ""
-	if group, err := strconv.Atoi(o["het-group"]); err == nil && group >= 0 && group < len(r.components) {
-		nodes, _ := r.components[group].nodes()
-		at.nodes = cmp.Or(nodes, at.nodes)
+	at.groups = r.groupsOf(o)
+	at.nodes = cmp.Or(r.nodesOfGroups(at.groups), at.nodes)
+	if len(r.components) > 1 && r.nodesOfGroups(at.groups) == 0 {
+		at.assumption = "the step is assumed to run on all components"
 	}
 	if tasks, err := strconv.Atoi(o["ntasks"]); err == nil && tasks > 0 {
 		at.nodes = min(at.nodes, tasks)
@@ -183,11 +185,10 @@ func (r *scriptReader) step(at place, o options) place {
 
 // tasksPerNode returns the most tasks that a step's options, or else those of its job or component, put on a node.
 func (r *scriptReader) tasksPerNode(step place, o options) int {
-	group, err := strconv.Atoi(o["het-group"])
-	switch namesOneGroup := err == nil && group >= 0 && group < len(r.components); {
+	switch groups := r.groupsOf(o); {
 	case o["ntasks"]+o["ntasks-per-node"]+o["ntasks-per-gpu"] != "":
-	case namesOneGroup:
-		o = r.components[group]
+	case len(groups) == 1:
+		o = r.components[groups[0]]
 		nodes, _ := o.nodes()
 		step.nodes = cmp.Or(nodes, step.nodes)
 	case len(r.components) > 1 && slices.ContainsFunc(r.components, options.setsTasks):

@@ -221,7 +221,8 @@ func (r *scriptReader) count(at place, s source) *Image {
 			r.inBackground[s.ref] += added
 		}
 	case at.launched:
-		image.Nodes = max(image.Nodes, min(r.inBackground[s.ref]+at.running(), maxNodes))
+		inGroups := r.addToGroups(s.ref, at)
+		image.Nodes = max(image.Nodes, inGroups, min(r.inBackground[s.ref]+at.running(), maxNodes))
 	}
 	image.Nodes = max(image.Nodes, image.concurrent, at.running())
 	return image

@@ -1,0 +1,67 @@
+package jobspec
+
+import (
+	"cmp"
+	"slices"
+	"strconv"
+	"strings"
+)
+
+// groupsOf returns the components of a heterogeneous job on which srun runs a step. It returns nil if they are unknown, or if the job
+// has only one.
+func (r *scriptReader) groupsOf(o options) (groups []int) {
+	if len(r.components) < 2 {
+		return nil
+	}
+	for part := range strings.SplitSeq(strings.Trim(cmp.Or(o["het-group"], o["pack-group"], "0"), "[]"), ",") {
+		from, to, _ := strings.Cut(part, "-")
+		first, firstErr := strconv.Atoi(from)
+		last, lastErr := strconv.Atoi(cmp.Or(to, from))
+		if firstErr != nil || lastErr != nil || last >= len(r.components) {
+			return nil
+		}
+		for group := first; group <= last; group++ {
+			if !slices.Contains(groups, group) {
+				groups = append(groups, group)
+			}
+		}
+	}
+	return groups
+}
+
+// nodesOfGroups returns the nodes of some components together, or 0 if that is unknown.
+func (r *scriptReader) nodesOfGroups(groups []int) (sum int) {
+	for _, group := range groups {
+		nodes, _ := r.components[group].nodes()
+		if nodes == 0 {
+			return 0
+		}
+		sum += nodes
+	}
+	return min(sum, maxNodes)
+}
+
+// placePart gives the options of one part of 'srun A : B' the component at its position, unless they name their own.
+func (r *scriptReader) placePart(o options, position int) {
+	if o["het-group"]+o["pack-group"] == "" && len(r.components) > 1 {
+		o["het-group"] = strconv.Itoa(position)
+	}
+}
+
+// A groupUse is an image in one component of a heterogeneous job.
+type groupUse struct {
+	ref   string
+	group int
+}
+
+// addToGroups records that a step needs an image, and returns the nodes of all components that have needed it so far.
+func (r *scriptReader) addToGroups(ref string, step place) (sum int) {
+	for _, group := range step.groups {
+		use := groupUse{ref, group}
+		r.inGroups[use] = max(r.inGroups[use], min(r.nodesOfGroups([]int{group}), step.running()))
+	}
+	for group := range r.components {
+		sum += r.inGroups[groupUse{ref, group}]
+	}
+	return min(sum, maxNodes)
+}
