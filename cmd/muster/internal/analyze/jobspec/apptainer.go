@@ -54,7 +54,7 @@ func (r *scriptReader) countPullsOfTasks(at place, c cmdline.Command) {
 	isPulledBefore := isKnown && r.job.image(ref).Nodes >= min(at.running(), cmp.Or(r.job.Nodes, maxNodes))
 	isInSharedCache := r.cached[ref] && !r.hasLocalCache()
 	isCached := isInSharedCache || isPulledBefore
-	followsSmallerStep := isKnown && !isCached && at.submission == nil
+	followsSmallerStep := isKnown && !isCached && at.submission == nil && !at.hasEarlierPart
 	if followsSmallerStep && !r.hasLocalCache() {
 		r.job.note(fmt.Sprintf("Line %d is priced as a pull on each node; with a shared cache, it finds the image of an earlier step instead.", at.line))
 	}
@@ -94,12 +94,13 @@ func (r *scriptReader) apptainerStart(at place, c cmdline.Command) {
 		r.use(at, s)
 		return
 	}
+	isAlone := at.submission == nil && !at.hasEarlierPart && !at.hasLaterPart
 	switch {
 	case s.route != EachNodePulls || s.ref == "":
 	case isUnknown(s.ref) && isUnknown(arg):
 		s.route = SharedFile
 	case !strings.Contains(arg, "://"): // a file that every node has pulled, or an archive
-	case at.running() == 1 && at.submission == nil, r.job.hasOneNode():
+	case at.running() == 1 && isAlone, r.job.hasOneNode():
 		s.route, r.cached[s.ref] = Converted, true
 	case r.hasLocalCache():
 		r.job.note("Apptainer's cache is assumed to be on each node's own disk, so every node pulls the image.")

@@ -73,14 +73,13 @@ func (r *scriptReader) read(text string) error {
 	return err
 }
 
-// command adds the images that one command starts. Any word may be a program, because wrappers such as time, env and
-// mpirun have too many options to know.
+// command adds the images that one command starts.
 func (r *scriptReader) command(at place, c command) {
 	if startsContainer.MatchString(c.input) {
 		r.job.skip("Line %d: the containers in a here-document are not counted.", at.line)
 	}
 	at = at.within(c.flow)
-	words, outer := c.words, at
+	words := c.words
 	if len(words) == 0 || slices.Contains(inert, words[0]) {
 		r.printed(at, c)
 		return
@@ -91,8 +90,13 @@ func (r *scriptReader) command(at place, c command) {
 	if words[0] == "break" && !at.inLoop && len(r.job.Images) > 0 {
 		r.job.note(fmt.Sprintf("Line %d: the loop is assumed to run to its end.", at.line))
 	}
-	part := 0 // of srun A : B
-	for isProgram, launched, takesQuoted := true, false, false; len(words) > 0; {
+	r.programs(at, at, words)
+}
+
+// programs adds the images that some words start at a place. outer is the place of the whole command. Any word may be a program,
+// because wrappers such as time, env and mpirun have too many options to know.
+func (r *scriptReader) programs(at, outer place, words []string) {
+	for isProgram, takesQuoted := true, false; len(words) > 0; {
 		word, name := words[0], path.Base(words[0])
 		words = words[1:]
 		_, isEngine := engines[name]
@@ -137,20 +141,10 @@ func (r *scriptReader) command(at place, c command) {
 			}
 		case name == "muster" && !at.container:
 			at, words = r.muster(at, words)
-		case name == "srun", word == ":" && launched:
-			o := options{}
-			words = o.read(words)
-			r.addPyxisDefaults(o)
-			if word == ":" {
-				part++
-				r.placePart(o, part)
-			}
+		case name == "srun":
 			outer.flow = at.flow // parallel and xargs repeat the step
-			at = r.step(outer, o)
-			at = r.launch(at, r.withoutImpliedNodes(o))
-			at.tasks = r.tasksPerNode(at, o)
-			isProgram, launched = true, true
-			continue
+			r.srun(outer, words)
+			return
 		case cmdline.IsProgram(word) && !strings.ContainsAny(word, " ="):
 			at, words = r.apptainer(at, words)
 		case isProgram && word == "eval":
@@ -178,6 +172,30 @@ func (r *scriptReader) command(at place, c command) {
 			}
 		}
 		isProgram = false
+	}
+}
+
+// srun adds the images of a step. Its parts, as in 'srun A : B', start together.
+func (r *scriptReader) srun(outer place, words []string) {
+	var previous options
+	for part := 0; len(words) > 0; part++ {
+		own := words
+		words = nil
+		if i := slices.Index(own, ":"); i >= 0 {
+			own, words = own[:i], own[i+1:]
+		}
+		o := options{}
+		own = o.read(own)
+		if part > 0 {
+			r.continuePart(o, previous, part)
+		}
+		r.addPyxisDefaults(o)
+		at := r.step(outer, o)
+		at.hasEarlierPart, at.hasLaterPart = part > 0, len(words) > 0
+		at = r.launch(at, r.withoutImpliedNodes(o))
+		at.tasks = r.tasksPerNode(at, o)
+		r.programs(at, outer, own)
+		previous = o
 	}
 }
 

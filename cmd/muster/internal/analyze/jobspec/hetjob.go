@@ -41,8 +41,14 @@ func (r *scriptReader) nodesOfGroups(groups []int) (sum int) {
 	return min(sum, maxNodes)
 }
 
-// placePart gives the options of one part of 'srun A : B' the component at its position, unless they name their own.
-func (r *scriptReader) placePart(o options, position int) {
+// continuePart completes the options of a later part of 'srun A : B'. By default, it runs on the component at its position, and in the
+// previous part's image.
+func (r *scriptReader) continuePart(o, previous options, position int) {
+	if o.image()+o["container-name"] == "" {
+		for _, name := range []string{"image", "container-image", "container-name", "image-mount"} {
+			o[name] = cmp.Or(o[name], previous[name])
+		}
+	}
 	if o["het-group"]+o["pack-group"] == "" && len(r.components) > 1 {
 		o["het-group"] = strconv.Itoa(position)
 	}

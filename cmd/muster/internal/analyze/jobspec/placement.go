@@ -30,6 +30,8 @@ type place struct {
 	container  bool        // The command runs in a container whose image is already counted.
 	groups     []int       // The components of a heterogeneous job that the step runs on, if known.
 	submission *submission // The background job or step that runs the command, or nil if the script waits for the command.
+
+	hasEarlierPart, hasLaterPart bool // The command starts together with other parts of 'srun A : B'.
 }
 
 // unknownTasks is a number of tasks per node that may be more than one.
