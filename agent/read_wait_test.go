@@ -107,14 +107,20 @@ func TestReadsThatWaitForTheAgentAreCounted(t *testing.T) {
 
 			mounts[0].Config().OnReadWait(5 * time.Second)
 
-			var reads time.Duration
+			var reads, ofRenewal time.Duration
 			w.must(n.client.Records(t.Context(), control.RecordsRequest{Job: "slurm-7"}, func(e control.RecordsEvent) {
 				for _, h := range e.Hosts {
 					for _, r := range h.Records {
 						reads += r.Waits.Reads
+						if r.Began.After(from) {
+							ofRenewal += r.Waits.Reads
+						}
 					}
 				}
 			}))
+			if fault == "restart" && ofRenewal != 5*time.Second {
+				t.Errorf("the renewed stages have %v of the later 5 s", ofRenewal)
+			}
 			if want := outage + 5*time.Second; (reads - want).Abs() > want/10 {
 				t.Errorf("reads have waited %v, and the records have %v", want, reads)
 			}

@@ -31,9 +31,10 @@ func reportWait(agent *control.Client, q control.ReadWaitRequest) (isDelivered b
 type waitReporter struct {
 	send func(control.ReadWaitRequest) (isDelivered bool)
 
-	mu      sync.Mutex
-	pending []control.WaitPeriod
-	resend  *time.Timer
+	mu       sync.Mutex
+	pending  []control.WaitPeriod
+	lastWait time.Time
+	resend   *time.Timer
 }
 
 // report sends the pending waits, and one that has just ended unless that is 0.
@@ -43,6 +44,9 @@ func (w *waitReporter) report(added time.Duration) {
 	defer w.mu.Unlock()
 	if w.resend != nil {
 		w.resend.Stop()
+	}
+	if added > 0 {
+		w.lastWait = ended
 	}
 	switch last := len(w.pending) - 1; {
 	case added <= 0:
@@ -58,7 +62,7 @@ func (w *waitReporter) report(added time.Duration) {
 	switch {
 	case isDelivered:
 		w.pending = nil
-	case time.Since(w.pending[len(w.pending)-1].End) < resendFor:
+	case time.Since(w.lastWait) < resendFor:
 		w.resend = time.AfterFunc(reportTimeout, func() { w.report(0) })
 	}
 }

@@ -37,7 +37,7 @@ func (sw *Swarm) ReadWait(c control.Caller, q control.ReadWaitRequest) error {
 		var account timeshare.Account
 		for _, p := range periods {
 			added := sw.savedReads.add(r, p)
-			if added > 0 { // the part that was counted before is settled
+			if added > 0 { // the part that was counted before is settled, unless another job has waited then too
 				sw.Log.Waiting.Add(&account, min(p.Length, p.End.Sub(r.Began)), p.End)
 			}
 			r.Waits.Reads += added
