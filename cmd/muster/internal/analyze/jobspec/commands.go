@@ -190,6 +190,7 @@ func (r *scriptReader) srun(outer place, words []string) {
 			r.continuePart(o, previous, part)
 		}
 		r.addPyxisDefaults(o)
+		r.takeMostNodes(o)
 		at := r.step(outer, o)
 		at.hasEarlierPart, at.hasLaterPart = part > 0, len(words) > 0
 		at = r.launch(at, r.withoutImpliedNodes(o))

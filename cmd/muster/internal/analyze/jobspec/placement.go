@@ -156,7 +156,11 @@ func (r *scriptReader) step(at place, o options) place {
 	if tasks, err := strconv.Atoi(o["ntasks"]); err == nil && tasks > 0 {
 		at.nodes = min(at.nodes, tasks)
 	}
-	for _, name := range []string{"SLURM_NNODES", "SLURM_JOB_NUM_NODES"} {
+	variables := []string{"SLURM_NNODES", "SLURM_JOB_NUM_NODES"}
+	if o["ntasks"]+o["ntasks-per-node"] == "" {
+		variables = append(variables, "SLURM_NPROCS", "SLURM_NTASKS")
+	}
+	for _, name := range variables {
 		nodes, err := strconv.Atoi(strings.Join(r.shell.vars[name], " "))
 		if err == nil && nodes > 0 && nodes < r.job.Nodes && o["nodes"] == "" {
 			at.nodes, at.assumption = min(at.nodes, nodes), "srun is assumed to take its number of nodes from $"+name
@@ -220,6 +224,19 @@ func (o options) setsTasks() bool {
 func (r *scriptReader) divideAmongNodes(tasks, nodes int) int {
 	nodes = max(1, min(nodes, cmp.Or(r.job.Nodes, r.job.guessedNodes, nodes)))
 	return (tasks + nodes - 1) / nodes
+}
+
+// takeMostNodes replaces a step's range of node counts with the most that its job and its tasks allow, as srun does.
+func (r *scriptReader) takeMostNodes(o options) {
+	_, upper, _ := strings.Cut(o["nodes"], "-")
+	most, err := strconv.Atoi(upper)
+	if err != nil || r.job.Nodes == 0 {
+		return
+	}
+	if tasks, err := strconv.Atoi(o["ntasks"]); err == nil && tasks > 0 {
+		most = min(most, tasks)
+	}
+	o["nodes"] = strconv.Itoa(min(most, r.job.Nodes))
 }
 
 // withoutImpliedNodes returns a step's options without those from which sbatch would derive a node count. Inside a job, srun takes the
