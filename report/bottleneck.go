@@ -28,7 +28,7 @@ func (e explainer) bottleneck(seconds float64) (_ Delay, found bool) {
 	case isFetcherSlow && fetcher.Work.Busy < busyHost:
 		return e.slowLinkDelay(fetcher.Host), true
 	case allLinks || isFetcherSlow: // the links or the CPUs, but not the origin
-	case e.waitedForOrigin(seconds, behindLink, func(v *visit) float64 { return measured(v.Record).Fetching.Seconds() }):
+	case e.waitedForOrigin(seconds, e.r.Hosts, func(v *visit) float64 { return measured(v.Record).Fetching.Seconds() }):
 		cause := "the " + originOf(e.r.Image) + " was the bottleneck" + fromOrigin(e.r) + e.aboutOrigin()
 		return Delay{Kind: CauseOrigin, Cause: cause, Remedy: e.slowOriginRemedy()}, true
 	case behindLink != "":
@@ -128,14 +128,18 @@ func areLinksSlow(hosts []Host, seconds float64) bool {
 		return false
 	}
 	slow, origins := 0, middle(hosts).origins // of the seeds, which are few in a large job
+	var receivers int // the others have fetched nearly all by themselves, and show nothing about the links
 	for _, h := range hosts {
 		if receivesSlowly(h, origins, seconds) {
 			slow++
 		}
+		if !hasNoPeerData(h.Bytes) {
+			receivers++
+		}
 	}
 	_, isFetcherSlow := slowSoleFetcher(hosts, seconds)
 	isOnlyLink := len(hosts) == 2 && slow == 1 && !isFetcherSlow // the other node may only send
-	return 2*slow > len(hosts) || isOnlyLink
+	return 2*slow > max(receivers, min(len(hosts), 3)) || isOnlyLink
 }
 
 // receivesSlowly reports whether a node spent some seconds receiving what its peers had ready, at about the given rate of the origin.
@@ -187,8 +191,13 @@ func (e explainer) slowLinkDelay(nodes ...string) Delay {
 const noticeable = 0.25
 
 // waitedForOrigin reports whether a node's wait for the origin explains some seconds. The median node must have waited noticeably too,
-// because one node's wait may be due to its own link. That of the node behindLink is known to be.
-func (e explainer) waitedForOrigin(seconds float64, behindLink string, waitOf func(*visit) float64) bool {
+// because one node's wait may be due to its own link. That of a node with a slow link is known to be, and if that link has taken
+// longer than the origin, a faster origin would not help.
+func (e explainer) waitedForOrigin(seconds float64, hosts []Host, waitOf func(*visit) float64) bool {
+	behindLink, onLink := slowLink(hosts, seconds), 0.0
+	if i := slices.IndexFunc(hosts, func(h Host) bool { return h.Host == behindLink }); i >= 0 {
+		onLink = lostOnLink(hosts[i], middle(hosts))
+	}
 	byNode := map[string]float64{}
 	for _, v := range e.witnesses() {
 		if wait := waitOf(v); wait > byNode[v.State.Host] && v.State.Host != behindLink {
@@ -199,5 +208,5 @@ func (e explainer) waitedForOrigin(seconds float64, behindLink string, waitOf fu
 		return false
 	}
 	waits := slices.Sorted(maps.Values(byNode))
-	return slices.Max(waits) >= enough*seconds && waits[(len(waits)-1)/2] >= noticeable*seconds
+	return slices.Max(waits) >= max(enough*seconds, onLink) && waits[(len(waits)-1)/2] >= noticeable*seconds
 }

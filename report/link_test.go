@@ -122,3 +122,43 @@ func TestFastFileSystemDoesNotClearANodesLink(t *testing.T) {
 		}
 	}
 }
+
+// The figures are those of a real job. The registry's link carried 100 Mbit/s, and that of the first node 60, which made it 5.3 s for 3.6.
+func TestLinkThatOutlastsTheRegistryIsNamed(t *testing.T) {
+	const ms = time.Millisecond
+	stage, hosts := stageOf(4)
+	for i := range hosts {
+		r := &hosts[i].Records[0]
+		r.State.Took, r.State.Bytes = 5300*ms, control.Sources{Peer: 31e6, Origin: 10e6}
+		r.State.Phases = append(r.State.Phases[:2], control.Phase{Name: control.PointIndexed, Start: 5300 * ms, End: 5300 * ms})
+		slowest := control.PeerWork{Host: "node0000", Waited: 2500 * ms, Bytes: 10e6, OthersRate: 1500e6}
+		r.Work = control.Work{Origin: 2900 * ms, Peer: 1400 * ms, Paced: 31e6, SlowestPeer: slowest}
+		if i == 0 {
+			slowest = control.PeerWork{Host: "node0002", Waited: 4370 * ms, Bytes: 11e6, OthersRate: 3.2e6}
+			r.Work = control.Work{Origin: 4100 * ms, Peer: 4700 * ms, Paced: 31e6, SlowestPeer: slowest}
+		}
+		r.StartWait = &control.StartWait{Spans: []control.Phase{{End: 5300 * ms}}, Fetching: r.Work.Origin}
+	}
+	r, err := report.Of(stage, hosts, 0)
+	if err != nil || r.Delays[0].Kind != report.CauseLink || !strings.Contains(r.Delays[0].Cause, "node0000") {
+		t.Errorf("%v, %+v", err, r.Delays)
+	}
+}
+
+// All links carry 50 Mbit/s. Two nodes have each fetched the whole image, and passed it on to the other two.
+func TestSlowLinksAreSeenByTheNodesThatUsedThem(t *testing.T) {
+	stage, hosts := stageOf(4)
+	for i := range hosts {
+		r := &hosts[i].Records[0]
+		r.State.Phases = append(r.State.Phases[:2], control.Phase{Name: control.PointIndexed, Start: 10 * second, End: 10 * second})
+		r.State.Bytes, r.Work = control.Sources{Peer: 41e6}, control.Work{Peer: 9 * second, Paced: 41e6}
+		if i%2 == 0 {
+			r.State.Bytes, r.Work = control.Sources{Origin: 41e6}, control.Work{Origin: 9 * second}
+		}
+		r.StartWait = &control.StartWait{Spans: []control.Phase{{End: 10 * second}}, Fetching: r.Work.Origin}
+	}
+	r, err := report.Of(stage, hosts, 0)
+	if err != nil || r.Delays[0].Kind != report.CauseLink {
+		t.Errorf("%v, %+v", err, r.Delays)
+	}
+}

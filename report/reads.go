@@ -76,7 +76,7 @@ func (e explainer) readSource() string {
 	})
 	waitedAlone := e.waitedAloneInReads()
 	followed := !isOriginFast &&
-		e.waitedForOrigin(r.Reads.Seconds, behindLink, func(v *visit) float64 { return (v.Waits.Origin + v.Waits.Following).Seconds() })
+		e.waitedForOrigin(r.Reads.Seconds, e.hostsDuringReads(), func(v *visit) float64 { return (v.Waits.Origin + v.Waits.Following).Seconds() })
 	switch {
 	case paused != "":
 		return sourcePaused + paused
@@ -94,7 +94,7 @@ func (e explainer) readSource() string {
 		return sourceLink + behindLink
 	case mayBeOwnLink && behindLink == "":
 		return sourceUnknown
-	case !isOriginFast && e.waitedForOrigin(r.Reads.Seconds, behindLink, (*visit).originWaitOfReads):
+	case !isOriginFast && e.waitedForOrigin(r.Reads.Seconds, e.hostsDuringReads(), (*visit).originWaitOfReads):
 		return originOf(r.Image)
 	case followed && len(e.run) == 1: // only other nodes could show that its link is fast
 		return sourceOtherJob
