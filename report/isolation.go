@@ -25,7 +25,7 @@ func (e explainer) blameIsolation(delays []Delay) {
 	seeNote := "see the note on the " + peer + " that cannot reach another"
 	if node := e.silentPeer(isolated); node != "" {
 		isolation = "node " + node + " could not be reached"
-		seeNote = "unless node " + node + " has failed, " + seeNote
+		seeNote = checkSilentNode(node)
 	}
 	// Nodes that have shared one copy would have waited as long for it without the isolation.
 	sharedOneCopy := !hasNoPeerData(e.r.Bytes) && e.r.Bytes.Peer > 0 && float64(e.r.Bytes.Origin) < (1+noticeable)*float64(e.r.Size)
@@ -61,10 +61,28 @@ func (e explainer) blameIsolation(delays []Delay) {
 // silentPeer returns the node that all isolated visits have failed to reach, if it has no record either, as after a crash. Otherwise it returns "".
 func (e explainer) silentPeer(isolated []*visit) string {
 	for _, s := range e.r.Silent {
-		namesAnother := func(v *visit) bool { return !strings.Contains(v.State.Fallback, unreachablePeer+" "+s.Host+",") }
+		namesAnother := func(v *visit) bool { return !namesUnreachable(v.State.Fallback, s.Host) }
 		if !slices.ContainsFunc(isolated, namesAnother) {
 			return s.Host
 		}
 	}
 	return ""
+}
+
+// foldNotesOnSilentNodes replaces each node's note about a peer that has no record, as after a crash, with one for that peer.
+func (r *Report) foldNotesOnSilentNodes() {
+	for _, s := range r.Silent {
+		others := slices.DeleteFunc(slices.Clone(r.Notes), func(note string) bool { return namesUnreachable(note, s.Host) })
+		if len(others) < len(r.Notes) {
+			r.Notes = append(others, "other nodes could not reach node "+s.Host+" during the start; "+checkSilentNode(s.Host))
+		}
+	}
+}
+
+func namesUnreachable(note, node string) bool {
+	return strings.Contains(note, unreachablePeer+" "+node+",")
+}
+
+func checkSilentNode(node string) string {
+	return "unless it has failed, ask the administrator to run 'muster doctor' on node " + node
 }

@@ -59,6 +59,7 @@ func OfJob(stages []control.Record, answers []control.HostRecords, price float64
 		}
 		r := newReport(stage, latest, factors)
 		r.addSilent(stage, whys)
+		r.foldNotesOnSilentNodes()
 		r.addUnasked(others)
 		r.noteIncompleteRuns(others)
 		r.sum(latest, others, price)

@@ -173,7 +173,10 @@ func TestCrashedNodeIsNoFirewall(t *testing.T) {
 		}
 		r, err := report.Of(stage, hosts, 0)
 		if err != nil || !strings.HasPrefix(r.Delays[0].Cause, want) {
-			t.Errorf("%d copies: %v, %+v", copies, err, r.Delays)
+			t.Fatalf("%d copies: %v, %+v", copies, err, r.Delays)
+		}
+		if len(r.Notes) != 1 || !strings.Contains(r.Notes[0], "unless it has failed") {
+			t.Errorf("the notes are %q", r.Notes)
 		}
 	}
 }
