@@ -146,7 +146,7 @@ func areLinksSlow(hosts []Host, seconds float64) bool {
 func receivesSlowly(h Host, originRate, seconds float64) bool {
 	w := workOf(h)
 	hasLikeRates := originRate <= faster*w.pace && w.pace <= faster*originRate
-	return hasLikeRates && w.pace > 0 && float64(h.Work.Paced)/w.pace >= enough*seconds
+	return hasLikeRates && w.pace > 0 && h.Work.Peer.Seconds() >= enough*seconds
 }
 
 // slowSoleFetcher returns the only node that has asked the origin if it has received data as slowly from its peers.

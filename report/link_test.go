@@ -162,3 +162,28 @@ func TestSlowLinksAreSeenByTheNodesThatUsedThem(t *testing.T) {
 		t.Errorf("%v, %+v", err, r.Delays)
 	}
 }
+
+// The figures are those of a real job whose links all carried 50 Mbit/s. The first node sent most, and so more slowly than the other seed.
+func TestSlowLinksAreNamedBesideABusySender(t *testing.T) {
+	const ms = time.Millisecond
+	stage, hosts := stageOf(4)
+	fromFirst := control.PeerWork{Host: "node0000", Waited: 9500 * ms, Bytes: 17e6, OthersRate: 6.2e6}
+	for i, c := range []struct {
+		origin int64
+		work   control.Work
+	}{
+		{41e6, control.Work{Origin: 8300 * ms}},
+		{0, control.Work{Peer: 8210 * ms, Paced: 38e6, SlowestPeer: fromFirst}},
+		{20e6, control.Work{Origin: 3600 * ms, Peer: 11020 * ms, Paced: 21e6}},
+		{0, control.Work{Peer: 7050 * ms, Paced: 37e6, SlowestPeer: fromFirst}},
+	} {
+		r := &hosts[i].Records[0]
+		r.State.Took, r.State.Bytes, r.Work = 13400*ms, control.Sources{Origin: c.origin, Peer: c.work.Paced}, c.work
+		r.State.Phases = append(r.State.Phases[:2], control.Phase{Name: control.PointIndexed, Start: 13400 * ms, End: 13400 * ms})
+		r.StartWait = &control.StartWait{Spans: []control.Phase{{End: 13400 * ms}}, Fetching: r.Work.Origin}
+	}
+	r, err := report.Of(stage, hosts, 0)
+	if err != nil || r.Delays[0].Kind != report.CauseLink || strings.Contains(r.Delays[0].Remedy, "exclude") {
+		t.Errorf("%v, %+v", err, r.Delays)
+	}
+}
