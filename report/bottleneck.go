@@ -128,7 +128,7 @@ func areLinksSlow(hosts []Host, seconds float64) bool {
 		return false
 	}
 	slow, origins := 0, middle(hosts).origins // of the seeds, which are few in a large job
-	var receivers int // the others have fetched nearly all by themselves, and show nothing about the links
+	var receivers int                         // the others have fetched nearly all by themselves, and show nothing about the links
 	for _, h := range hosts {
 		if receivesSlowly(h, origins, seconds) {
 			slow++
