@@ -28,7 +28,8 @@ type ReadWaitRequest struct {
 	// Mounting is how long the caller has just taken to open a leased image. It adds to the record's StartWait.
 	Mounting time.Duration `json:"mounting,omitempty"`
 	// Periods, if any, replace Added. They include those of requests that were not answered; time that is reported twice counts once.
-	Periods []WaitPeriod `json:"periods,omitempty"`
+	// The pointer keeps the request comparable.
+	Periods *[]WaitPeriod `json:"periods,omitempty"`
 }
 
 // A WaitPeriod is a time in which reads have waited.

@@ -18,7 +18,7 @@ type Source interface {
 	fetch.Rejecter
 	// Temporary reports whether a read that has failed should be repeated.
 	Temporary(error) bool
-	// ReadWait adds to the total read wait time in the job's record. It reports false if the agent is down or has not answered.
+	// ReadWait adds to the total read wait time in the job's record. The request has Periods. It reports false if the agent is down or has not answered.
 	ReadWait(control.ReadWaitRequest) (isDelivered bool)
 }
 

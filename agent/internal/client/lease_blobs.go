@@ -46,11 +46,12 @@ func (b leasedBlobs) ReadWait(q control.ReadWaitRequest) (isDelivered bool) {
 	b.l.mu.Lock()
 	stages := b.l.stages
 	b.l.mu.Unlock()
-	earlier := slices.DeleteFunc(slices.Clone(q.Periods), func(p control.WaitPeriod) bool { return p.End.After(stages.since) })
+	all := *q.Periods
+	earlier := slices.DeleteFunc(slices.Clone(all), func(p control.WaitPeriod) bool { return p.End.After(stages.since) })
 	if stages.earlier != "" && len(earlier) > 0 {
-		isDelivered = AgentBlobs{Client: b.l.client, Job: stages.earlier}.ReadWait(control.ReadWaitRequest{Periods: earlier})
-		q.Periods = q.Periods[len(earlier):]
-		if !isDelivered || len(q.Periods) == 0 {
+		isDelivered = AgentBlobs{Client: b.l.client, Job: stages.earlier}.ReadWait(control.ReadWaitRequest{Periods: &earlier})
+		q.Periods = new(all[len(earlier):])
+		if !isDelivered || len(earlier) == len(all) {
 			return isDelivered
 		}
 	}

@@ -58,7 +58,7 @@ func (w *waitReporter) report(added time.Duration) {
 	if len(w.pending) == 0 {
 		return
 	}
-	isDelivered := w.send(control.ReadWaitRequest{Added: added, Periods: w.pending}) // releases up to 0.3.0 read only Added
+	isDelivered := w.send(control.ReadWaitRequest{Added: added, Periods: new(w.pending)}) // releases up to 0.3.0 read only Added
 	switch {
 	case isDelivered:
 		w.pending = nil

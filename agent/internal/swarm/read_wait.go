@@ -68,9 +68,10 @@ func (j *Job) addReadWaits(q control.ReadWaitRequest) (added time.Duration) {
 
 // periodsOf returns a request's waits, within the limits of what a caller may claim.
 func periodsOf(q control.ReadWaitRequest) (all []control.WaitPeriod) {
-	now, periods := time.Now(), q.Periods
-	if len(periods) == 0 {
-		periods = []control.WaitPeriod{{End: now, Length: q.Added}}
+	now := time.Now()
+	periods := []control.WaitPeriod{{End: now, Length: q.Added}}
+	if q.Periods != nil {
+		periods = *q.Periods
 	}
 	bounded := func(d time.Duration) time.Duration { return min(max(d, 0), progress.MaxWaited) }
 	for _, p := range periods {
