@@ -19,7 +19,8 @@ func TestConcurrentStartsGetDifferentNumbers(t *testing.T) {
 			starts.Go(func() { got[i] = countStart(cache, string(name)) })
 		}
 		starts.Wait()
-		if slices.Sort(got); !slices.Equal(got, []int{0, 1, 2}) {
+		slices.Sort(got)
+		if !slices.Equal(got, []int{0, 1, 2}) {
 			t.Fatalf("three starts have counted %v earlier ones", got)
 		}
 	}

@@ -149,8 +149,9 @@ func (r *scriptReader) step(at place, o options) place {
 	jobNodes := at.nodes
 	at.assumption = ""
 	at.groups = r.groupsOf(o)
-	at.nodes = cmp.Or(r.nodesOfGroups(at.groups), at.nodes)
-	if len(r.components) > 1 && r.nodesOfGroups(at.groups) == 0 {
+	groupNodes := r.nodesOfGroups(at.groups)
+	at.nodes = cmp.Or(groupNodes, at.nodes)
+	if len(r.components) > 1 && groupNodes == 0 {
 		at.assumption = "the step is assumed to run on all components"
 	}
 	if tasks, err := strconv.Atoi(o["ntasks"]); err == nil && tasks > 0 {
