@@ -287,10 +287,10 @@ func (s *Scenario) sweep(strategy string, images []piece) sweep {
 		at := func(end float64) trial {
 			v := maps.Clone(middle)
 			v[name] = end
-			// Pulls at the limit of a registry or a link have both the model's time and that of its fitted rate, so neither alone would shorten them.
-			for _, limit := range []string{ParamOrigin, ParamLink} {
-				if rate := s.Parameters[limit]; name == ParamPullFactor && end < p.Mid && rate.Origin == Fitted {
-					v[limit] = min(rate.High, rate.Mid*math.Sqrt(p.Mid/end))
+			// Pulls at a measured limit have both the model's time and that of the limit's rate, so neither alone would shorten them.
+			if name == ParamPullFactor && end < p.Mid {
+				for _, rate := range s.measuredLimits() {
+					v[rate.Name] = min(rate.High, rate.Mid*math.Sqrt(p.Mid/end))
 				}
 			}
 			return trial{s.evaluate(strategy, images, v), v}

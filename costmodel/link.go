@@ -12,6 +12,10 @@ import (
 // spareCapacity is how many times a node's rate the registry must have delivered, to show that it has not limited that node.
 const spareCapacity = 1.5
 
+// duplexLoss is how many times longer a swarm can take on full links. Nodes send while they receive, which delays acknowledgments, and
+// makes some of them download twice.
+const duplexLoss = 1.75
+
 // plainRates are the highest rates that a site's plain pulls show, in B/s.
 type plainRates struct {
 	perNode, together float64
@@ -76,7 +80,7 @@ func (s *Scenario) fitLink() []string {
 			ofLarge = max(ofLarge, l.Load.Rate)
 		}
 	}
-	showsMuster := min(ofMuster, ofLarge) >= saturation*fastest && m.rateOfSlowNodes(s.Registry) == 0
+	showsMuster := min(ofMuster, ofLarge) >= saturation*fastest/duplexLoss && m.rateOfSlowNodes(s.Registry) == 0
 	isUnusuallySlow := fastest < s.Parameters[ParamResponse].Low && plain.isDownload && plain.scales
 	link, advice := assumed.Range, ""
 	switch {
@@ -86,7 +90,7 @@ func (s *Scenario) fitLink() []string {
 		advice = " If that was the node's link, and not the registry, plain pulls on more nodes are faster than shown; add a study on several."
 	case plain.together < spareCapacity*fastest:
 	case showsMuster && fastest < s.Parameters[ParamInflate].Low/2: // neither one connection nor indexing limits muster to that
-		link = Range{fastest / 1.1, fastest, 1.5 * fastest}
+		link = Range{fastest / duplexLoss, fastest, 1.5 * fastest}
 	case showsMuster: // the limit is the link or indexing
 		link.Low = fastest / 1.1
 	case isUnusuallySlow: // the limit is the link, the disk or that of each response
@@ -163,4 +167,16 @@ func (s *Scenario) spreadOfMuster() (ratio float64) {
 		}
 	}
 	return ratio
+}
+
+// measuredLimits returns the rates of the registry and the link, if a site's pulls have shown them. A link that is only one of several
+// possible limits keeps its assumed upper end.
+func (s *Scenario) measuredLimits() (limits []Parameter) {
+	if origin := s.Parameters[ParamOrigin]; origin.Origin == Fitted {
+		limits = append(limits, origin)
+	}
+	if link := s.Parameters[ParamLink]; link.Origin == Fitted && link.High < assumedLink.High {
+		limits = append(limits, link)
+	}
+	return limits
 }

@@ -35,6 +35,7 @@ func TestMustersRunsShowSlowLinks(t *testing.T) {
 		"one large pull":       slices.Concat(timed, largeRuns("podman", 1, 5e6, "")[:1], timedRuns(completeStart, 4, 5e6, "")),
 		"one fast pull":        slices.Concat(oneCached, timedRuns(completeStart, 1, 5e6, "")),
 		"forwarding is slower": slices.Concat(timed, timedRuns(completeStart, 4, 4e6, "")),
+		"half as fast":         slices.Concat(timed, timedRuns(completeStart, 4, 2.5e6, "")),
 	} {
 		e := estimateFrom(t, 1, Use{}, events)
 		if link := parameterOf(e, ParamLink); link.Mid != 5e6 || e.Outcome(StrategyFirst).Median.Mid < 7.9 {
@@ -49,6 +50,16 @@ func TestRangeExtendsBelowAFittedLink(t *testing.T) {
 	e := estimateFrom(t, 4, Use{}, events)
 	if got, factor := e.Outcome(StrategyFirst).Median, parameterOf(e, ParamPullFactor); got.Low > 0.9*got.Mid {
 		t.Errorf("%+v with %+v", got, factor)
+	}
+}
+
+// Four nodes with links of 50 Mbit/s have taken between 7.3 and 14.7 s for 41 MB.
+func TestRangeCoversASwarmOnFullLinks(t *testing.T) {
+	events := slices.Concat(timedRuns("skopeo-umoci", 4, 5.7e6, "+origin=22800000"), timedRuns(completeStart, 4, 5.3e6, ""))
+	e := estimateFrom(t, 4, Use{}, events)
+	got := e.Outcome(StrategyFirst).Slowest
+	if got.Low > 7.3 || got.High < 14.7*40/41 || got.High > 3*got.Low {
+		t.Errorf("%+v", got)
 	}
 }
 

@@ -179,11 +179,13 @@ func (p Parameters) setPlain(m *Model, registry string) {
 	}
 }
 
+var assumedLink = Range{0.6e9, 1.25e9, 3e9}
+
 // physicalDefaults are the parameters that need no model.
 func physicalDefaults() Parameters {
 	p := Parameters{}
 	set := p.set
-	set(ParamLink, "B/s", Range{0.6e9, 1.25e9, 3e9}, Assumed, "network rate of each node: 10 Gbit/s; give --link")
+	set(ParamLink, "B/s", assumedLink, Assumed, "network rate of each node: 10 Gbit/s; give --link")
 	set(ParamOrigin, "B/s", Range{1.7e9, 6e9, 24e9}, Assumed, "total rate of the registry: the highest that the study saw; give --origin-rate")
 	set(ParamSharedFS, "B/s", Range{1e9, 5e9, 20e9}, Assumed, "reads of all nodes together from a shared file system; give --shared-fs")
 	set(ParamMetadata, "files/s", around(10e3, 4), Assumed, "files that all nodes together can open on the shared file system; matters for directories")
