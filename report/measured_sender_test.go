@@ -33,3 +33,16 @@ func TestSlowSenderIsNamedOnlyBesideAFasterSource(t *testing.T) {
 		}
 	}
 }
+
+// All links carry 6 MB/s. A node that feeds three others gives each a quarter of that, beside its acknowledgments.
+func TestBusySenderIsNotSlow(t *testing.T) {
+	for sent, want := range map[int64]string{70e6: "", 18e6: "a"} {
+		hosts := []Host{{Host: "a", Took: 13}, {Host: "b", Took: 13}, {Host: "c", Took: 13}}
+		hosts[0].Bytes.Sent = sent
+		hosts[1].Work = control.Work{Peer: 12 * time.Second, Paced: 40e6}
+		hosts[1].Work.SlowestPeer = control.PeerWork{Host: "a", Waited: 12 * time.Second, Bytes: 17e6, OthersRate: 6e6}
+		if got := slowSender(hosts, 13); got != want {
+			t.Errorf("after sending %d bytes: %q", sent, got)
+		}
+	}
+}

@@ -16,10 +16,29 @@ func slowSender(hosts []Host, seconds float64) string {
 	}
 	fetcher, _ := slowSoleFetcher(hosts, seconds)
 	receivesSlowly := sender == slowLink(hosts, seconds) || sender == fetcher.Host // and so has little to send
-	if receivesSlowly {
+	if receivesSlowly || isBusySender(sender, hosts, seconds) {
 		return ""
 	}
 	return sender
+}
+
+// isBusySender reports whether a node has sent, to all its peers together, nearly as fast as any other node has received. Each peer
+// then finds it slow, although its link is like theirs.
+func isBusySender(sender string, hosts []Host, seconds float64) bool {
+	var sent int64
+	var fastest float64
+	for _, h := range hosts {
+		seconds = max(seconds, h.Took+h.ReadWait)
+		switch w := workOf(h); {
+		case h.Host == sender:
+			sent = h.Bytes.Sent
+		case h.readsFiles:
+			fastest = max(fastest, w.pace)
+		default:
+			fastest = max(fastest, w.pace, w.origins)
+		}
+	}
+	return fastest > 0 && faster*rate(sent, seconds) > fastest
 }
 
 // measuredSender returns the only node that took much of some seconds to send what it had ready, to a node whose other sources were
