@@ -27,7 +27,8 @@ func (n *Node) CannotReach(name string) string {
 		return firewall.BetweenTasks(n.Name, name)
 	}
 	return fmt.Sprintf("the agent on %s cannot reach the one on %s, so each may download the image; "+
-		"unless that agent is stopped or overloaded, ask the administrator to run 'muster doctor' and to allow TCP port %d between the nodes", n.Name, name, n.Port)
+		"unless that agent is stopped, or it or its link is overloaded, ask the administrator to run 'muster doctor' and to allow TCP port %d between the nodes",
+		n.Name, name, n.Port)
 }
 
 // Contacts are what one job has learned from its requests to peers. Jobs do not share them, because a firewall may be gone by the next

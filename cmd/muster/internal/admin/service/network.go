@@ -23,8 +23,8 @@ import (
 
 const (
 	// connectTimeout bounds the TCP connection to a peer, without the TLS handshake. A node that is powered off delays
-	// its children by this much, once.
-	connectTimeout = time.Second
+	// its children by this much, once. Linux repeats a lost SYN after a second, so one loss on a full link is no failure.
+	connectTimeout = 1500 * time.Millisecond
 	// settleTime lets an interface get its addresses and routes, which come as separate events.
 	settleTime = 250 * time.Millisecond
 	// nodesPerSeed is how many joins memberlist accepts at once.
