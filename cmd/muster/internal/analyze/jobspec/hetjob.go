@@ -71,3 +71,17 @@ func (r *scriptReader) addToGroups(ref string, step place) (sum int) {
 	}
 	return min(sum, maxNodes)
 }
+
+// partNodes has, for each part of 'srun A : B', the nodes that need each image. The parts share no node.
+type partNodes []map[string]int
+
+// add records that some nodes of the last part need an image, and returns the nodes of all parts that do.
+func (parts partNodes) add(ref string, nodes int) (sum int) {
+	for i, part := range parts {
+		if i == len(parts)-1 {
+			part[ref] = max(part[ref], nodes)
+		}
+		sum += part[ref]
+	}
+	return min(sum, maxNodes)
+}

@@ -31,7 +31,8 @@ type place struct {
 	groups     []int       // The components of a heterogeneous job that the step runs on, if known.
 	submission *submission // The background job or step that runs the command, or nil if the script waits for the command.
 
-	hasEarlierPart, hasLaterPart bool // The command starts together with other parts of 'srun A : B'.
+	hasEarlierPart, hasLaterPart bool      // The command starts together with other parts of 'srun A : B'.
+	parts                        partNodes // Those of the step so far, ending with the command's own.
 }
 
 // unknownTasks is a number of tasks per node that may be more than one.
@@ -227,7 +228,7 @@ func (r *scriptReader) divideAmongNodes(tasks, nodes int) int {
 	return (tasks + nodes - 1) / nodes
 }
 
-// takeMostNodes replaces a step's range of node counts with the most that its job and its tasks allow, as srun does.
+// takeMostNodes replaces a step's range of node counts with the most that its job or component and its tasks allow, as srun does.
 func (r *scriptReader) takeMostNodes(o options) {
 	_, upper, _ := strings.Cut(o["nodes"], "-")
 	most, err := strconv.Atoi(upper)
@@ -237,7 +238,7 @@ func (r *scriptReader) takeMostNodes(o options) {
 	if tasks, err := strconv.Atoi(o["ntasks"]); err == nil && tasks > 0 {
 		most = min(most, tasks)
 	}
-	o["nodes"] = strconv.Itoa(min(most, r.job.Nodes))
+	o["nodes"] = strconv.Itoa(min(most, cmp.Or(r.nodesOfGroups(r.groupsOf(o)), r.job.Nodes)))
 }
 
 // withoutImpliedNodes returns a step's options without those from which sbatch would derive a node count. Inside a job, srun takes the

@@ -224,7 +224,8 @@ func (r *scriptReader) count(at place, s source) *Image {
 		inGroups := r.addToGroups(s.ref, at)
 		image.Nodes = max(image.Nodes, inGroups, min(r.inBackground[s.ref]+at.running(), maxNodes))
 	}
-	image.Nodes = max(image.Nodes, image.concurrent, at.running())
+	inParts := at.parts.add(s.ref, at.running())
+	image.Nodes = max(image.Nodes, image.concurrent, at.running(), inParts)
 	return image
 }
 

@@ -46,6 +46,8 @@ var routeExamples = []struct{ script, want, note string }{
 	{"#SBATCH hetjob\n#SBATCH -N2\nsrun --container-image=a x : --container-image=b y", "a 8, b 2", ""},
 	{"#SBATCH hetjob\n#SBATCH -N2\nsrun --container-image=a x : -N1 --container-image=b y", "a 8, b 1", ""},
 	{"#SBATCH hetjob\n#SBATCH -N2\nsrun --image=a x : y", "a 0", ""},
+	{"#SBATCH hetjob\n#SBATCH -N2\nsrun --het-group=1 -N1-4 --image=a x", "a 2", ""},
+	{"srun -N2 --container-image=a x : -N3 --container-image=a y : -N1 --container-image=b z", "a 5, b 1", "Pyxis unpacks"},
 	{"#SBATCH hetjob\n#SBATCH -N2\nsrun podman run a x : podman run b y", "a 8, b 2", ""},
 	{"#SBATCH hetjob\n#SBATCH -N2\nsrun echo : --container-image=b y", "b 2", ""},
 	{"#SBATCH hetjob\n#SBATCH -N2\nsrun -N1 apptainer run docker://a x : apptainer run docker://a y", "a 3", "every node pulls"},
