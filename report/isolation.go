@@ -1,6 +1,7 @@
 package report
 
 import (
+	"maps"
 	"slices"
 	"strings"
 
@@ -60,27 +61,39 @@ func (e explainer) blameIsolation(delays []Delay) {
 
 // silentPeer returns the node that all isolated visits have failed to reach, if it has no record either, as after a crash. Otherwise it returns "".
 func (e explainer) silentPeer(isolated []*visit) string {
-	for _, s := range e.r.Silent {
-		namesAnother := func(v *visit) bool { return !namesUnreachable(v.State.Fallback, s.Host) }
-		if !slices.ContainsFunc(isolated, namesAnother) {
-			return s.Host
-		}
+	node := unreachableIn(isolated[0].State.Fallback)
+	namesAnother := func(v *visit) bool { return unreachableIn(v.State.Fallback) != node }
+	isSilent := slices.ContainsFunc(e.r.Silent, func(s Silent) bool { return s.Host == node })
+	if !isSilent || slices.ContainsFunc(isolated, namesAnother) {
+		return ""
 	}
-	return ""
+	return node
 }
 
 // foldNotesOnSilentNodes replaces each node's note about a peer that has no record, as after a crash, with one for that peer.
 func (r *Report) foldNotesOnSilentNodes() {
-	for _, s := range r.Silent {
-		others := slices.DeleteFunc(slices.Clone(r.Notes), func(note string) bool { return namesUnreachable(note, s.Host) })
-		if len(others) < len(r.Notes) {
-			r.Notes = append(others, "other nodes could not reach node "+s.Host+" during the start; "+checkSilentNode(s.Host))
+	unreached, folded := map[string]bool{}, map[string]bool{}
+	for _, note := range r.Notes {
+		if node := unreachableIn(note); node != "" {
+			unreached[node] = true
 		}
+	}
+	for _, s := range r.Silent {
+		if unreached[s.Host] {
+			folded[s.Host] = true
+		}
+	}
+	r.Notes = slices.DeleteFunc(r.Notes, func(note string) bool { return folded[unreachableIn(note)] })
+	for _, node := range slices.Sorted(maps.Keys(folded)) {
+		r.Notes = append(r.Notes, "other nodes could not reach node "+node+" during the start; "+checkSilentNode(node))
 	}
 }
 
-func namesUnreachable(note, node string) bool {
-	return strings.Contains(note, unreachablePeer+" "+node+",")
+// unreachableIn returns the peer that a note says could not be reached, or "".
+func unreachableIn(note string) string {
+	_, rest, _ := strings.Cut(note, unreachablePeer+" ")
+	node, _, _ := strings.Cut(rest, ",")
+	return node
 }
 
 func checkSilentNode(node string) string {
