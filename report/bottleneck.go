@@ -139,7 +139,8 @@ func areLinksSlow(hosts []Host, seconds float64) bool {
 	}
 	_, isFetcherSlow := slowSoleFetcher(hosts, seconds)
 	isOnlyLink := len(hosts) == 2 && slow == 1 && !isFetcherSlow // the other node may only send
-	return 2*slow > max(receivers, min(len(hosts), 3)) || isOnlyLink
+	areMost := 2*slow > max(receivers, min(len(hosts), 3)) && 4*slow >= len(hosts)
+	return areMost || isOnlyLink
 }
 
 // receivesSlowly reports whether a node spent some seconds receiving what its peers had ready, at about the given rate of the origin.
@@ -196,7 +197,7 @@ const noticeable = 0.25
 func (e explainer) waitedForOrigin(seconds float64, hosts []Host, waitOf func(*visit) float64) bool {
 	behindLink, onLink := slowLink(hosts, seconds), 0.0
 	if i := slices.IndexFunc(hosts, func(h Host) bool { return h.Host == behindLink }); i >= 0 {
-		onLink = lostOnLink(hosts[i], middle(hosts))
+		onLink = min(lostOnLink(hosts[i], middle(hosts)), hosts[i].Took+hosts[i].ReadWait) // the rest was in the background
 	}
 	byNode := map[string]float64{}
 	for _, v := range e.witnesses() {

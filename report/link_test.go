@@ -187,3 +187,38 @@ func TestSlowLinksAreNamedBesideABusySender(t *testing.T) {
 		t.Errorf("%v, %+v", err, r.Delays)
 	}
 }
+
+// Nearly all nodes fetch the whole image from a slow registry.
+func TestFewReceiversAreNotMostNodes(t *testing.T) {
+	stage, hosts := stageOf(64)
+	for i := range hosts {
+		r := &hosts[i].Records[0]
+		r.State.Phases = append(r.State.Phases[:2], control.Phase{Name: control.PointIndexed, Start: 10 * second, End: 10 * second})
+		r.State.Bytes, r.Work = control.Sources{Origin: 41e6}, control.Work{Origin: 9 * second}
+		if i < 2 {
+			r.State.Bytes, r.Work = control.Sources{Peer: 41e6}, control.Work{Peer: 9 * second, Paced: 41e6}
+		}
+		r.StartWait = &control.StartWait{Spans: []control.Phase{{End: 10 * second}}, Fetching: r.Work.Origin}
+	}
+	r, err := report.Of(stage, hosts, 0)
+	if err != nil || r.Delays[0].Kind != report.CauseOrigin {
+		t.Errorf("%v, %+v", err, r.Delays)
+	}
+}
+
+// The first node reads nothing, and downloads over a slow link in the background. The others' reads wait for the registry.
+func TestLinkThatDelayedNoReadDoesNotClearTheRegistry(t *testing.T) {
+	stage, hosts := stageOf(4)
+	for i := range hosts {
+		r := &hosts[i].Records[0]
+		r.State.Took, r.State.Phases, r.State.Bytes = second/5, nil, control.Sources{Origin: 10e6, Peer: 30e6}
+		r.Waits = control.Waits{Reads: 10 * second, Origin: 10 * second, Work: control.Work{Origin: 10 * second, Peer: second / 10, Paced: 30e6}}
+		if i == 0 {
+			r.Waits = control.Waits{Work: control.Work{Origin: 30 * second, Peer: 30 * second, Paced: 30e6}}
+		}
+	}
+	r, err := report.Of(stage, hosts, 0)
+	if err != nil || r.Reads.Source != "registry" {
+		t.Errorf("%v, %+v", err, r.Reads)
+	}
+}

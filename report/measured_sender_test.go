@@ -36,7 +36,7 @@ func TestSlowSenderIsNamedOnlyBesideAFasterSource(t *testing.T) {
 
 // All links carry 6 MB/s. A node that feeds three others gives each a quarter of that, beside its acknowledgments.
 func TestBusySenderIsNotSlow(t *testing.T) {
-	for sent, want := range map[int64]string{70e6: "", 18e6: "a"} {
+	for sent, want := range map[int64]string{70e6: "", 40e6: "", 25e6: "a"} {
 		hosts := []Host{{Host: "a", Took: 13}, {Host: "b", Took: 13}, {Host: "c", Took: 13}}
 		hosts[0].Bytes.Sent = sent
 		hosts[1].Work = control.Work{Peer: 12 * time.Second, Paced: 40e6}
@@ -44,5 +44,16 @@ func TestBusySenderIsNotSlow(t *testing.T) {
 		if got := slowSender(hosts, 13); got != want {
 			t.Errorf("after sending %d bytes: %q", sent, got)
 		}
+	}
+}
+
+// A node sends 1 MB/s for 100 s, most of it in the background.
+func TestSlowSenderOfALongDownloadIsNamed(t *testing.T) {
+	hosts := []Host{{Host: "a", Took: 1}, {Host: "b", Took: 1, ReadWait: 5}}
+	hosts[0].Bytes.Sent = 100e6
+	hosts[1].Work = control.Work{Peer: 100 * time.Second, Paced: 200e6}
+	hosts[1].Work.SlowestPeer = control.PeerWork{Host: "a", Waited: 100 * time.Second, Bytes: 100e6, OthersRate: 12.5e6}
+	if got := slowSender(hosts, 5); got != "a" {
+		t.Errorf("%q", got)
 	}
 }

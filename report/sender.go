@@ -25,10 +25,11 @@ func slowSender(hosts []Host, seconds float64) string {
 // isBusySender reports whether a node has sent, to all its peers together, nearly as fast as any other node has received. Each peer
 // then finds it slow, although its link is like theirs.
 func isBusySender(sender string, hosts []Host, seconds float64) bool {
+	const nearly = 0.4 // it may have had little to send for a part of the time
 	var sent int64
 	var fastest float64
 	for _, h := range hosts {
-		seconds = max(seconds, h.Took+h.ReadWait)
+		seconds = max(seconds, h.Took+h.ReadWait, h.Work.Peer.Seconds(), h.Work.SlowestPeer.Waited.Seconds()) // downloads outlast waits
 		switch w := workOf(h); {
 		case h.Host == sender:
 			sent = h.Bytes.Sent
@@ -38,7 +39,7 @@ func isBusySender(sender string, hosts []Host, seconds float64) bool {
 			fastest = max(fastest, w.pace, w.origins)
 		}
 	}
-	return fastest > 0 && faster*rate(sent, seconds) > fastest
+	return fastest > 0 && rate(sent, seconds) > nearly*fastest
 }
 
 // measuredSender returns the only node that took much of some seconds to send what it had ready, to a node whose other sources were
