@@ -148,7 +148,10 @@ func (r *scriptReader) programs(at, outer place, words []string) {
 		case cmdline.IsProgram(word) && !strings.ContainsAny(word, " ="):
 			at, words = r.apptainer(at, words)
 		case isProgram && word == "eval":
-			r.nested(at, strings.Join(words, " "))
+			if !at.container {
+				r.shell.spend(maxWord) // limits the nesting
+				r.eval(at, strings.Join(words, " "), flow{conditional: at.conditional})
+			}
 			return
 		case slices.Contains(shells, name) && slices.ContainsFunc(words, shellCommand.MatchString):
 			words = words[slices.IndexFunc(words, shellCommand.MatchString)+1:]
@@ -189,6 +192,9 @@ func (r *scriptReader) srun(outer place, words []string) {
 		own = o.read(own)
 		if part > 0 {
 			r.continuePart(o, previous, part)
+		}
+		if o.startsNothing() {
+			return
 		}
 		r.addPyxisDefaults(o)
 		r.takeMostNodes(o)
@@ -264,7 +270,7 @@ func (r *scriptReader) file(at place, name string) string {
 	return name
 }
 
-// nested reads the argument of "bash -c" or eval.
+// nested reads the argument of "bash -c".
 func (r *scriptReader) nested(at place, text string) {
 	if at.container {
 		return
@@ -272,7 +278,12 @@ func (r *scriptReader) nested(at place, text string) {
 	outer := r.shell
 	r.shell = outer.child()
 	defer func() { r.shell = outer }()
-	if err := r.shell.commands(text, func(c command) { r.command(at, c) }); err != nil {
+	r.eval(at, text, flow{})
+}
+
+// eval reads commands in the current shell, which f reaches.
+func (r *scriptReader) eval(at place, text string, f flow) {
+	if err := r.shell.commandsIn(f, text, func(c command) { r.command(at, c) }); err != nil {
 		r.job.skip("Line %d: a command in quotes is not understood; containers that it starts are not counted.", at.line)
 	}
 }

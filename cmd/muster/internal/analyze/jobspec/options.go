@@ -26,7 +26,7 @@ const unknownOption = "$"
 var switches = strings.Fields(`compress container-entrypoint container-entrypoint-log container-mount-home
 	container-readonly container-remap-root container-writable contiguous disable-status exact exclusive
 	external-launcher hold immediate kill-on-bad-exit label multi-prog nice overcommit overlap oversubscribe
-	preserve-env propagate pty quiet quit-on-interrupt requeue spread-job unbuffered use-min-nodes verbose x11`)
+	preserve-env propagate pty quiet quit-on-interrupt requeue spread-job test-only unbuffered use-min-nodes verbose x11`)
 
 const shortSwitches = "EHIKkOQXZlsuv"
 
@@ -66,6 +66,11 @@ func (o options) read(words []string) []string {
 		o[name] = value
 	}
 	return words
+}
+
+// startsNothing reports whether srun would only print something.
+func (o options) startsNothing() bool {
+	return slices.ContainsFunc([]string{"test-only", "help", "usage", "version"}, func(name string) bool { _, ok := o[name]; return ok })
 }
 
 func (o options) image() string {

@@ -180,7 +180,7 @@ func (r *scriptReader) step(at place, o options) place {
 		return at
 	}
 	at.submission = &submission{copies: 1, nodes: map[string]int{}, outer: at.submission, outerNodes: jobNodes}
-	at.submission.avoidsEarlier = avoidsEarlier && !at.background
+	at.submission.avoidsEarlier = !at.background && o["relative"] != "0"
 	switch {
 	case cmp.Or(nodes, at.nodes) >= r.job.Nodes:
 	case at.inLoop:

@@ -45,6 +45,11 @@ type walker struct {
 
 // commands calls visit with each simple command.
 func (sh *shell) commands(text string, visit func(command)) error {
+	return sh.commandsIn(flow{}, text, visit)
+}
+
+// commandsIn is like commands, for a text that f reaches.
+func (sh *shell) commandsIn(f flow, text string, visit func(command)) error {
 	*sh.budget -= len(text)
 	if len(text) > maxScript || *sh.budget < 0 {
 		return fmt.Errorf("the script is larger than %d MiB", maxScript>>20)
@@ -57,7 +62,7 @@ func (sh *shell) commands(text string, visit func(command)) error {
 	if i := slices.IndexFunc(file.Stmts, isExit); i >= 0 {
 		file.Stmts = file.Stmts[:i+1]
 	}
-	w.walk(file, flow{})
+	w.walk(file, f)
 	for _, name := range slices.Sorted(maps.Keys(w.functions)) {
 		if !w.called[name] {
 			w.function(w.functions[name], flow{conditional: true, indirect: true})
@@ -86,22 +91,25 @@ func (w walker) walk(node syntax.Node, f flow) {
 	case *syntax.Stmt:
 		f.background = f.background || n.Background
 		f.redirected = f.redirected || slices.ContainsFunc(n.Redirs, writesFile)
+		if n.Background {
+			defer w.enterSubshell()()
+		}
 	case *syntax.IfClause, *syntax.CaseClause:
 		f.conditional = true
 	case *syntax.BinaryCmd:
-		first := f
-		first.redirected = f.redirected || n.Op == syntax.Pipe || n.Op == syntax.PipeAll
-		w.walk(n.X, first)
-		f.conditional = f.conditional || n.Op == syntax.AndStmt || n.Op == syntax.OrStmt
+		if n.Op == syntax.Pipe || n.Op == syntax.PipeAll {
+			first := f
+			first.redirected = true
+			w.walkInSubshell(n.X, first)
+			w.walkInSubshell(n.Y, f)
+			return
+		}
+		w.walk(n.X, f)
+		f.conditional = true
 		w.walk(n.Y, f)
 		return
-	case *syntax.Subshell, *syntax.CmdSubst:
-		w.hidden = nil // all of its variables are restored
-		defer func(dir string, vars map[string][]string) { w.dir, w.vars = dir, vars }(w.dir, w.vars)
-		if w.affords(len(w.vars)) {
-			w.spend(len(w.vars))
-			w.vars = maps.Clone(w.vars)
-		}
+	case *syntax.Subshell, *syntax.CmdSubst, *syntax.ProcSubst:
+		defer w.enterSubshell()()
 	case *syntax.FuncDecl:
 		w.functions[n.Name.Value] = n.Body
 		return
@@ -110,6 +118,7 @@ func (w walker) walk(node syntax.Node, f flow) {
 		return
 	case *syntax.WhileClause:
 		f.inLoop = true
+		w.forgetChangedBy(n)
 	case *syntax.DeclClause:
 		assigns = n.Args
 		if w.hidden != nil && declaresLocals(n) {
@@ -136,6 +145,23 @@ func (w walker) walk(node syntax.Node, f flow) {
 	for _, a := range assigns {
 		w.assign(a, f.conditional)
 	}
+	w.forget(computedBy(node))
+}
+
+// enterSubshell returns a function that undoes all later changes to the variables and the directory.
+func (w *walker) enterSubshell() (leave func()) {
+	dir, vars := w.dir, w.vars
+	w.hidden = nil // its locals are restored with the rest
+	if w.affords(len(w.vars)) {
+		w.spend(len(w.vars))
+		w.vars = maps.Clone(w.vars)
+	}
+	return func() { w.dir, w.vars = dir, vars }
+}
+
+func (w walker) walkInSubshell(node syntax.Node, f flow) {
+	defer w.enterSubshell()()
+	w.walk(node, f)
 }
 
 // affords reports whether so many bytes can be read again, and leave enough of the budget for quoted commands.
@@ -255,6 +281,7 @@ func (w walker) loop(n *syntax.ForClause, f flow) {
 	}
 	if len(values) == 0 || !w.affords(len(values)*length(n)) {
 		values, f.inLoop = []string{unknown}, true
+		w.forgetChangedBy(n)
 	}
 	w.spend((len(values) - 1) * length(n))
 	for _, value := range values {

@@ -1,0 +1,140 @@
+package jobspec
+
+import (
+	"regexp"
+	"slices"
+	"strings"
+
+	"mvdan.cc/sh/v3/syntax"
+)
+
+var (
+	variableName = regexp.MustCompile(`^[A-Za-z_]\w*$`)
+	// quotedChange matches an assignment in a quoted argument of let.
+	quotedChange = regexp.MustCompile(`([A-Za-z_]\w*) *(?:[-+*/%]?=[^=]|\+\+|--)|(?:\+\+|--)([A-Za-z_]\w*)`)
+
+	assignOperators = []syntax.BinAritOperator{
+		syntax.Assgn, syntax.AddAssgn, syntax.SubAssgn, syntax.MulAssgn, syntax.QuoAssgn, syntax.RemAssgn,
+		syntax.AndAssgn, syntax.OrAssgn, syntax.XorAssgn, syntax.ShlAssgn, syntax.ShrAssgn,
+	}
+)
+
+// computedBy returns the variables to which a node itself gives values that only running the script would tell.
+func computedBy(node syntax.Node) (names []string) {
+	var target syntax.ArithmExpr
+	switch n := node.(type) {
+	case *syntax.BinaryArithm:
+		if slices.Contains(assignOperators, n.Op) {
+			target = n.X
+		}
+	case *syntax.UnaryArithm:
+		if n.Op == syntax.Inc || n.Op == syntax.Dec {
+			target = n.X
+		}
+	case *syntax.LetClause:
+		for _, e := range n.Exprs {
+			for _, m := range quotedChange.FindAllStringSubmatch(quotedText(e), -1) {
+				names = append(names, m[1]+m[2])
+			}
+		}
+	case *syntax.CallExpr:
+		names = setByBuiltin(n.Args)
+	}
+	if word, ok := target.(*syntax.Word); ok {
+		names = append(names, word.Lit())
+	}
+	return slices.DeleteFunc(names, func(name string) bool { return !variableName.MatchString(name) })
+}
+
+// quotedText returns the literal parts of a word, with those in quotes.
+func quotedText(node syntax.Node) string {
+	var text strings.Builder
+	if _, isWord := node.(*syntax.Word); !isWord {
+		return ""
+	}
+	syntax.Walk(node, func(part syntax.Node) bool {
+		switch p := part.(type) {
+		case *syntax.Lit:
+			text.WriteString(p.Value)
+		case *syntax.SglQuoted:
+			text.WriteString(p.Value)
+		}
+		return true
+	})
+	return text.String()
+}
+
+// setByBuiltin returns the arguments that may name the variables that a builtin such as read sets.
+func setByBuiltin(args []*syntax.Word) (names []string) {
+	for _, w := range args {
+		names = append(names, w.Lit())
+	}
+	switch {
+	case len(names) < 2:
+	case slices.Contains([]string{"read", "mapfile", "readarray"}, names[0]):
+		return names[1:]
+	case len(names) == 2:
+	case names[0] == "getopts", names[0] == "printf" && names[1] == "-v":
+		return names[2:3]
+	}
+	return nil
+}
+
+// forget makes the values of some variables unknown.
+func (sh *shell) forget(names []string) {
+	for _, name := range names {
+		sh.vars[name] = []string{unknown}
+	}
+}
+
+// forgetChangedBy prepares for reading a loop's body only once: later iterations see what earlier ones have assigned. A list that only
+// grows keeps its first elements.
+func (w walker) forgetChangedBy(loop syntax.Node) {
+	seen := map[string]bool{}
+	var search func(syntax.Node) bool
+	search = func(node syntax.Node) bool {
+		w.forget(computedBy(node))
+		switch n := node.(type) {
+		case *syntax.Assign:
+			if n.Name != nil && w.vars[n.Name.Value] != nil && !w.keepsValue(n) {
+				w.forget([]string{n.Name.Value})
+			}
+		case *syntax.CallExpr:
+			if len(n.Args) == 0 {
+				break
+			}
+			name := n.Args[0].Lit()
+			if body := w.functions[name]; body != nil && !seen[name] && w.affords(length(body)) {
+				seen[name] = true
+				w.spend(length(body))
+				syntax.Walk(body, search)
+			}
+			for _, arg := range n.Args { // the assignments before a command end with it
+				syntax.Walk(arg, search)
+			}
+			return false
+		case *syntax.DeclClause:
+			return len(seen) == 0 || !declaresLocals(n)
+		}
+		return true
+	}
+	if w.affords(length(loop)) {
+		w.spend(length(loop))
+		syntax.Walk(loop, search)
+	}
+}
+
+// keepsValue reports whether an assignment leaves a variable as it is, or only adds to it.
+func (w walker) keepsValue(a *syntax.Assign) bool {
+	switch {
+	case a.Naked:
+		return true
+	case a.Value == nil: // an array, or nothing
+		return a.Append
+	}
+	old, value := strings.Join(w.vars[a.Name.Value], " "), w.expand(a.Value.Parts)
+	if a.Append {
+		value = old + value
+	}
+	return value == old || strings.HasPrefix(value, old+" ") || strings.HasPrefix(value, old+":") || strings.HasSuffix(value, ":"+old)
+}
