@@ -116,3 +116,23 @@ func TestCurrentPrefersRunning(t *testing.T) {
 		t.Errorf("a job's report has %+v", r)
 	}
 }
+
+func TestUsersPeriodHasWhatALateNodeHasFetchedForThem(t *testing.T) {
+	record := func(id, job string, uid, second int64) control.Record {
+		return control.Record{ID: id, Job: job, UID: uid, Began: time.Unix(second, 0)}
+	}
+	records := []control.Record{
+		record("mine", "", 0, 10), record("theirs", "", 0, 11), record("mine", "root's", 0, 12), record("mine", "a", 1, 16), record("theirs", "b", 2, 17),
+	}
+	h := &History{
+		Files: Files{Log: slog.New(slog.DiscardHandler), Dir: t.TempDir()}, node: &cluster.Node{Options: cluster.Options{Name: "self"}},
+		running: func() []control.Record { return records },
+	}
+	var got []int64
+	for _, r := range h.local("self", query{UID: 1, Since: time.Unix(5, 0)}).Records {
+		got = append(got, r.Began.Unix())
+	}
+	if !slices.Equal(got, []int64{16, 10}) {
+		t.Errorf("the records began at %v", got)
+	}
+}

@@ -27,11 +27,20 @@ func (h *History) current(ids ...string) []control.Record {
 func (h *History) localPeriod(from string, q query) response {
 	r := response{Restricted: !h.trusts(from)}
 	reachesBack := map[int64]bool{} // by user, as records are pruned by user
+	ofUser := map[string]bool{}     // by stage
 	for _, c := range h.current() {
-		if q.UID >= 0 && c.UID != q.UID || r.Restricted && !tookPart(c, from) {
+		isSelected := q.UID < 0 || c.UID == q.UID
+		ofUser[c.ID] = ofUser[c.ID] || isSelected
+		servedUser := c.Job == "" && c.UID == 0 && ofUser[c.ID] // before a late task asked, the agent did not know for whom it fetched
+		isHidden := r.Restricted && !tookPart(c, from)
+		if isHidden {
 			continue
 		}
-		if reachesBack[c.UID] = c.Began.Before(q.Since); !reachesBack[c.UID] {
+		if isSelected {
+			reachesBack[c.UID] = c.Began.Before(q.Since)
+		}
+		isWanted := isSelected || servedUser
+		if isWanted && !c.Began.Before(q.Since) {
 			c.Nodes, c.Hosts = len(c.Hosts), nil
 			r.Records = append(r.Records, c)
 		}
