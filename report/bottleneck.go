@@ -29,6 +29,10 @@ func (e explainer) bottleneck(seconds float64) (_ Delay, found bool) {
 		return e.slowLinkDelay(fetcher.Host), true
 	case allLinks || isFetcherSlow: // the links or the CPUs, but not the origin
 	case e.waitedForOrigin(seconds, e.r.Hosts, func(v *visit) float64 { return measured(v.Record).Fetching.Seconds() }):
+		if link, found := e.linkBesideOrigin(e.r.Hosts, seconds); found {
+			link.Cause = "the " + originOf(e.r.Image) + " was slow" + e.outage() + ", and " + link.Cause
+			return link, true
+		}
 		cause := "the " + originOf(e.r.Image) + " was the bottleneck" + fromOrigin(e.r) + e.aboutOrigin()
 		return Delay{Kind: CauseOrigin, Cause: cause, Remedy: e.slowOriginRemedy()}, true
 	case behindLink != "":
@@ -42,6 +46,18 @@ func (e explainer) bottleneck(seconds float64) (_ Delay, found bool) {
 	return Delay{}, false
 }
 
+// linkBesideOrigin returns the delay of a node whose link has taken a noticeable part of some seconds, as when it slowed during a
+// download. Its wait for the origin is then partly due to the link too.
+func (e explainer) linkBesideOrigin(hosts []Host, seconds float64) (_ Delay, found bool) {
+	part := seconds * noticeable / enough
+	waited := slices.DeleteFunc(slices.Clone(hosts), func(h Host) bool { return h.Took+h.ReadWait < noticeable*seconds })
+	node := slowLink(waited, part)
+	if node == "" {
+		return Delay{}, false
+	}
+	return e.slowLinkDelay(withLikeLinks(node, waited, part)...), true
+}
+
 // aboutOrigin continues a sentence that blames the image's origin with its outage, or with what else could have caused the wait.
 func (e explainer) aboutOrigin() string {
 	switch outage := e.outage(); {
@@ -49,6 +65,22 @@ func (e explainer) aboutOrigin() string {
 		return outage
 	case len(e.run) == 1 || e.r.Bytes.Peer == 0 || hasNoPeerData(e.r.Bytes): // no rate between nodes shows that their links are fast
 		return ", unless a node's link was slow"
+	}
+	if node := e.lastAtOrigin(); node != "" {
+		return ", unless the link of node " + node + " was slow"
+	}
+	return ""
+}
+
+// lastAtOrigin returns the node that has waited noticeably longer for the origin than any other, at a lower rate, or "". Its link may
+// have slowed after its peers had sent their data.
+func (e explainer) lastAtOrigin() string {
+	wait := func(v *visit) float64 { return (measured(v.Record).Fetching + v.Waits.Origin).Seconds() }
+	byWait := slices.SortedFunc(slices.Values(e.run), func(a, b *visit) int { return cmp.Compare(wait(b), wait(a)) })
+	last, next := byWait[0], byWait[1]
+	isSlower := rate(last.State.Bytes.Origin, wait(last)) < lower*rate(next.State.Bytes.Origin, wait(next))
+	if isSlower && wait(next) < (1-noticeable)*wait(last) {
+		return last.State.Host
 	}
 	return ""
 }

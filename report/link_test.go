@@ -222,3 +222,33 @@ func TestLinkThatDelayedNoReadDoesNotClearTheRegistry(t *testing.T) {
 		t.Errorf("%v, %+v", err, r.Reads)
 	}
 }
+
+// The figures are those of a real job. The registry needed 6.7 s, but the first node's link fell to 10 Mbit/s after 4 s.
+func TestLinkThatSlowsDuringTheDownloadIsNamed(t *testing.T) {
+	const ms = time.Millisecond
+	stage, hosts := stageOf(4)
+	stage.Job = "slurm-1"
+	for i := range hosts {
+		r := &hosts[i].Records[0]
+		r.State.Took, r.State.Bytes = 13700*ms, control.Sources{Peer: 23e6, Origin: 8e6}
+		r.State.Phases = append(r.State.Phases[:2], control.Phase{Name: control.PointIndexed, Start: 13700 * ms, End: 13700 * ms})
+		slowest := control.PeerWork{Host: "node0000", Waited: 1880 * ms, Bytes: 7.8e6, OthersRate: 1400e6}
+		r.Work = control.Work{Origin: 5600 * ms, Peer: 1780 * ms, Paced: 23e6, SlowestPeer: slowest}
+		if i == 0 {
+			slowest = control.PeerWork{Host: "node0001", Waited: 5360 * ms, Bytes: 9.2e6, OthersRate: 3.3e6}
+			r.Work = control.Work{Origin: 13100 * ms, Peer: 5100 * ms, Paced: 23e6, SlowestPeer: slowest}
+		}
+		r.StartWait = &control.StartWait{Spans: []control.Phase{{End: 13700 * ms}}, Fetching: r.Work.Origin}
+	}
+	r, err := report.Of(stage, hosts, 0)
+	if err != nil || strings.Contains(r.Delays[0].Cause, "bottleneck") || !strings.Contains(r.Delays[0].Remedy, "'--exclude=node0000'") {
+		t.Errorf("%v, %+v", err, r.Delays)
+	}
+
+	// In another run, its peers had nearly finished by then.
+	hosts[0].Records[0].Work = control.Work{Origin: 13100 * ms, Peer: 1530 * ms, Paced: 23e6}
+	r, err = report.Of(stage, hosts, 0)
+	if err != nil || !strings.HasSuffix(r.Delays[0].Cause, "unless the link of node node0000 was slow") {
+		t.Errorf("%v, %+v", err, r.Delays)
+	}
+}

@@ -233,6 +233,9 @@ func (e explainer) reads() []Delay {
 	default:
 		d.Cause += e.aboutOrigin()
 		d.Remedy = slowSourceRemedy(originOf(r.Image))
+		if link, found := e.linkBesideOrigin(e.hostsDuringReads(), d.Seconds); found {
+			d.Cause, d.Remedy = d.Cause+", and "+link.Cause, link.Remedy+"; "+d.Remedy
+		}
 	}
 	d.Remedy += ", or " + by.prestage(r.Image)
 	if option := by.readyOption(control.Complete); option != "" && r.Asked != control.Complete {
