@@ -138,3 +138,32 @@ func (w walker) keepsValue(a *syntax.Assign) bool {
 	}
 	return value == old || strings.HasPrefix(value, old+" ") || strings.HasPrefix(value, old+":") || strings.HasSuffix(value, ":"+old)
 }
+
+// stepOptions matches a value with options that say where a step runs, or in which image.
+var stepOptions = regexp.MustCompile(`(^| )(-[Nn] ?[\d$]|--(nodes|ntasks|nodelist|image|container-image)\b)`)
+
+// doubts holds the conditional assignments that are assumed to happen. Both maps give a variable's line.
+type doubts struct {
+	assigned map[string]uint
+	decisive map[string]uint // Without these assignments, a default would apply, or a step would lack options.
+}
+
+func newDoubts() *doubts { return &doubts{map[string]uint{}, map[string]uint{}} }
+
+func (d *doubts) assign(a *syntax.Assign, isDoubtful bool) {
+	switch {
+	case isDoubtful:
+		d.assigned[a.Name.Value] = a.Pos().Line()
+	case !a.Append:
+		delete(d.assigned, a.Name.Value)
+	}
+}
+
+func (d *doubts) expand(p *syntax.ParamExp, value string) {
+	line, isDoubtful := d.assigned[p.Param.Value]
+	hasDefault := p.Exp != nil && p.Exp.Word != nil && !isEdit(p)
+	matters := hasDefault || stepOptions.MatchString(value)
+	if isDoubtful && matters && value != unknown {
+		d.decisive[p.Param.Value] = line
+	}
+}

@@ -87,8 +87,13 @@ func (r *scriptReader) command(at place, c command) {
 	if words[0] == "wait" {
 		clear(r.inBackground)
 	}
-	if words[0] == "break" && !at.inLoop && len(r.job.Images) > 0 {
-		r.job.note(fmt.Sprintf("Line %d: the loop is assumed to run to its end.", at.line))
+	if at.conditional && !at.inLoop && len(r.job.Images) > 0 {
+		switch words[0] {
+		case "break":
+			r.job.note(fmt.Sprintf("Line %d: the loop is assumed to run to its end.", at.line))
+		case "continue":
+			r.job.note(fmt.Sprintf("Line %d: the loop is assumed to skip nothing.", at.line))
+		}
 	}
 	r.programs(at, at, words)
 }

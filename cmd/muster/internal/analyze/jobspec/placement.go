@@ -228,17 +228,21 @@ func (r *scriptReader) divideAmongNodes(tasks, nodes int) int {
 	return (tasks + nodes - 1) / nodes
 }
 
-// takeMostNodes replaces a step's range of node counts with the most that its job or component and its tasks allow, as srun does.
+// takeMostNodes limits a step's nodes to its tasks, and replaces a range with the most that its job or component has, as srun does.
 func (r *scriptReader) takeMostNodes(o options) {
-	_, upper, _ := strings.Cut(o["nodes"], "-")
-	most, err := strconv.Atoi(upper)
-	if err != nil || r.job.Nodes == 0 {
+	lower, upper, isRange := strings.Cut(o["nodes"], "-")
+	most, err := strconv.Atoi(cmp.Or(upper, lower))
+	isOpen := isRange && r.job.Nodes == 0
+	if err != nil || isOpen {
 		return
 	}
 	if tasks, err := strconv.Atoi(o["ntasks"]); err == nil && tasks > 0 {
 		most = min(most, tasks)
 	}
-	o["nodes"] = strconv.Itoa(min(most, cmp.Or(r.nodesOfGroups(r.groupsOf(o)), r.job.Nodes)))
+	if isRange {
+		most = min(most, cmp.Or(r.nodesOfGroups(r.groupsOf(o)), r.job.Nodes))
+	}
+	o["nodes"] = strconv.Itoa(most)
 }
 
 // withoutImpliedNodes returns a step's options without those from which sbatch would derive a node count. Inside a job, srun takes the

@@ -24,11 +24,13 @@ type shell struct {
 	unused map[string]string   // what was assigned to variables that have not been expanded since; shared with children
 	args   []string            // the name and arguments of the function that is being read; nil if they are unknown
 	dir    string              // absolute, or relative to where the job is submitted
+	jump   string              // see jumpOf; while it is set, commands are skipped
+	doubts *doubts             // shared with children
 	budget *int                // bytes left to parse, shared with children: quoted commands can expand without end
 }
 
 func newShell(how reading, dir string) *shell {
-	return &shell{reading: how, vars: map[string][]string{}, unused: map[string]string{}, dir: dir, budget: new(2 * maxScript)}
+	return &shell{reading: how, vars: map[string][]string{}, unused: map[string]string{}, dir: dir, doubts: newDoubts(), budget: new(2 * maxScript)}
 }
 
 // child returns a shell whose changes do not affect sh.
@@ -37,7 +39,7 @@ func (sh *shell) child() *shell {
 	if *sh.budget < 0 { // it will parse nothing
 		return sh
 	}
-	return &shell{reading: sh.reading, vars: maps.Clone(sh.vars), unused: sh.unused, dir: sh.dir, budget: sh.budget}
+	return &shell{reading: sh.reading, vars: maps.Clone(sh.vars), unused: sh.unused, dir: sh.dir, doubts: sh.doubts, budget: sh.budget}
 }
 
 // spend subtracts the given number of bytes from the budget, and reports whether the budget was sufficient.
@@ -171,6 +173,7 @@ func (sh *shell) assign(a *syntax.Assign, conditional bool) {
 		value = []string{unknown}
 	}
 	sh.vars[a.Name.Value] = value
+	sh.doubts.assign(a, conditional && !slices.Equal(old, value))
 }
 
 // fields expands words. A word that is a single unquoted variable or an array is split, as in: srun $OPTIONS.
@@ -227,10 +230,14 @@ func (sh *shell) parameter(p *syntax.ParamExp) string {
 	name := p.Param.Value
 	delete(sh.unused, name)
 	elements, set := sh.variable(name)
+	if variableName.MatchString(name) && len(elements) > 1 && p.Index == nil { // an array's name alone is its first element
+		elements = elements[:1]
+	}
 	value := strings.Join(elements, " ")
 	if !set {
 		value = sh.inherited(name)
 	}
+	sh.doubts.expand(p, value)
 	if isEdit(p) {
 		isKnown := set || value != ""
 		if !isKnown || len(elements) > 1 {

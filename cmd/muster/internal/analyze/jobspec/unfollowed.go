@@ -2,6 +2,7 @@ package jobspec
 
 import (
 	"cmp"
+	"fmt"
 	"maps"
 	"os"
 	"path"
@@ -149,6 +150,9 @@ func (r *scriptReader) noteUnfollowed() {
 		case len(r.job.Notes) <= maxNotes && mayBeImage(value) && !r.isCounted(normalizeRef(value)):
 			r.job.skip("No command is seen to start the image in $%.40s, so it is not counted.", name)
 		}
+	}
+	for _, name := range slices.Sorted(maps.Keys(r.shell.doubts.decisive)) {
+		r.job.note(fmt.Sprintf("Line %d: the assignment to $%.40s is assumed to happen.", r.shell.doubts.decisive[name], name))
 	}
 	if len(r.scripts) > 0 {
 		r.job.skip("Other scripts are not read, so containers that they start are not counted: %.200s.", strings.Join(r.scripts, ", "))

@@ -59,10 +59,8 @@ func (sh *shell) commandsIn(f flow, text string, visit func(command)) error {
 		return fmt.Errorf("line %w", err)
 	}
 	w := walker{sh, visit, map[string]*syntax.Stmt{}, map[string]bool{}, nil}
-	if i := slices.IndexFunc(file.Stmts, isExit); i >= 0 {
-		file.Stmts = file.Stmts[:i+1]
-	}
 	w.walk(file, f)
+	w.jump = ""
 	for _, name := range slices.Sorted(maps.Keys(w.functions)) {
 		if !w.called[name] {
 			w.function(w.functions[name], flow{conditional: true, indirect: true})
@@ -71,14 +69,32 @@ func (sh *shell) commandsIn(f flow, text string, visit func(command)) error {
 	return nil
 }
 
+var isShellOption = regexp.MustCompile(`^[-+]\w`)
+
 var pathKey = regexp.MustCompile(`\[(/[\w./-]*)\]([=}])`)
 
 // quotePathKeys quotes the paths that are keys of associative arrays, which the parser would take for arithmetic.
 func quotePathKeys(script string) string { return pathKey.ReplaceAllString(script, `["$1"]$2`) }
 
-func isExit(s *syntax.Stmt) bool {
-	call, ok := s.Cmd.(*syntax.CallExpr)
-	return ok && len(call.Args) > 0 && call.Args[0].Lit() == "exit" && !s.Background
+// jumpOf returns exit, return, break or continue if a command certainly skips those after it in that way, and otherwise "".
+func jumpOf(c command) string {
+	switch name := c.words[0]; {
+	case c.conditional || c.inLoop:
+	case name == "exit", name == "exec" && len(c.words) > 1:
+		return "exit"
+	case name == "return" && c.depth > 0:
+		return name
+	case name == "break" || name == "continue":
+		return name
+	}
+	return ""
+}
+
+// land ends a jump if it is one of some kinds.
+func (sh *shell) land(kinds ...string) {
+	if slices.Contains(kinds, sh.jump) {
+		sh.jump = ""
+	}
 }
 
 func writesFile(r *syntax.Redirect) bool {
@@ -86,6 +102,9 @@ func writesFile(r *syntax.Redirect) bool {
 }
 
 func (w walker) walk(node syntax.Node, f flow) {
+	if w.jump != "" {
+		return
+	}
 	var assigns []*syntax.Assign
 	switch n := node.(type) {
 	case *syntax.Stmt:
@@ -156,7 +175,7 @@ func (w *walker) enterSubshell() (leave func()) {
 		w.spend(len(w.vars))
 		w.vars = maps.Clone(w.vars)
 	}
-	return func() { w.dir, w.vars = dir, vars }
+	return func() { w.dir, w.vars, w.jump = dir, vars, "" }
 }
 
 func (w walker) walkInSubshell(node syntax.Node, f flow) {
@@ -204,7 +223,12 @@ func (w walker) call(c command) {
 		w.called[name] = false
 		w.visit(c)
 		w.changeDir(c.words)
+		w.jump = jumpOf(c)
 		switch name {
+		case "set":
+			if len(c.words) > 1 && !isShellOption.MatchString(c.words[1]) {
+				w.args = nil
+			}
 		case "shift":
 			w.shift(c)
 		case "unset":
@@ -224,6 +248,7 @@ func (w walker) call(c command) {
 func (w walker) function(body *syntax.Stmt, f flow) {
 	w.hidden = map[string][]string{}
 	w.walk(body, f)
+	w.land("return")
 	w.restore(w.hidden)
 }
 
@@ -279,17 +304,22 @@ func (w walker) loop(n *syntax.ForClause, f flow) {
 	if iter, ok := n.Loop.(*syntax.WordIter); ok {
 		name, values = iter.Name.Value, loopValues(w.fields(iter.Items...))
 	}
-	if len(values) == 0 || !w.affords(len(values)*length(n)) {
+	if len(values) == 0 || n.Select || !w.affords(len(values)*length(n)) {
 		values, f.inLoop = []string{unknown}, true
 		w.forgetChangedBy(n)
 	}
 	w.spend((len(values) - 1) * length(n))
 	for _, value := range values {
+		if w.jump != "" {
+			break
+		}
 		w.vars[name] = []string{value}
 		for _, stmt := range n.Do {
 			w.walk(stmt, f)
 		}
+		w.land("continue")
 	}
+	w.land("break")
 }
 
 var sequence = regexp.MustCompile(`^\{(0|[1-9]\d{0,8})\.\.(0|[1-9]\d{0,8})\}$`)
