@@ -136,11 +136,19 @@ func (w walker) keepsValue(a *syntax.Assign) bool {
 	if a.Append {
 		value = old + value
 	}
-	return value == old || strings.HasPrefix(value, old+" ") || strings.HasPrefix(value, old+":") || strings.HasSuffix(value, ":"+old)
+	added, isExtended := strings.CutPrefix(value, old)
+	isSeparate := added == "" || strings.IndexAny(added, " :,") == 0 || strings.HasSuffix(old, " ")
+	addsElements := isExtended && isSeparate
+	return addsElements || strings.HasSuffix(value, ":"+old)
 }
 
-// stepOptions matches a value with options that say where a step runs, or in which image.
-var stepOptions = regexp.MustCompile(`(^| )(-[Nn] ?[\d$]|--(nodes|ntasks|nodelist|image|container-image)\b)`)
+// hasStepOptions reports whether a value seems to have options that say where a step runs, or in which image.
+func hasStepOptions(value string) bool {
+	has := func(option string) bool {
+		return strings.HasPrefix(value, option) || strings.Contains(value, " "+option)
+	}
+	return slices.ContainsFunc([]string{"-N", "-n", "--nodes", "--ntasks", "--nodelist", "--image", "--container-image"}, has)
+}
 
 // doubts holds the conditional assignments that are assumed to happen. Both maps give a variable's line.
 type doubts struct {
@@ -161,9 +169,11 @@ func (d *doubts) assign(a *syntax.Assign, isDoubtful bool) {
 
 func (d *doubts) expand(p *syntax.ParamExp, value string) {
 	line, isDoubtful := d.assigned[p.Param.Value]
+	if !isDoubtful || value == unknown {
+		return
+	}
 	hasDefault := p.Exp != nil && p.Exp.Word != nil && !isEdit(p)
-	matters := hasDefault || stepOptions.MatchString(value)
-	if isDoubtful && matters && value != unknown {
+	if hasDefault || hasStepOptions(value) {
 		d.decisive[p.Param.Value] = line
 	}
 }

@@ -186,7 +186,7 @@ func (r *scriptReader) programs(at, outer place, words []string) {
 // srun adds the images of a step. Its parts, as in 'srun A : B', start together.
 func (r *scriptReader) srun(outer place, words []string) {
 	var previous options
-	var parts partNodes
+	inParts := map[string]int{}
 	for part := 0; len(words) > 0; part++ {
 		own := words
 		words = nil
@@ -204,8 +204,8 @@ func (r *scriptReader) srun(outer place, words []string) {
 		r.addPyxisDefaults(o)
 		r.takeMostNodes(o)
 		at := r.step(outer, o)
-		parts = append(parts, map[string]int{})
-		at.parts, at.hasEarlierPart, at.hasLaterPart = parts, part > 0, len(words) > 0
+		at.parts = partNodes{all: inParts, current: map[string]int{}}
+		at.hasEarlierPart, at.hasLaterPart = part > 0, len(words) > 0
 		at = r.launch(at, r.withoutImpliedNodes(o))
 		at.tasks = r.tasksPerNode(at, o)
 		r.programs(at, outer, own)

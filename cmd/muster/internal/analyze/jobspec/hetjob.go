@@ -72,16 +72,18 @@ func (r *scriptReader) addToGroups(ref string, step place) (sum int) {
 	return min(sum, maxNodes)
 }
 
-// partNodes has, for each part of 'srun A : B', the nodes that need each image. The parts share no node.
-type partNodes []map[string]int
+// partNodes counts the nodes that need each image in the parts of 'srun A : B', which share no node.
+type partNodes struct {
+	all, current map[string]int
+}
 
-// add records that some nodes of the last part need an image, and returns the nodes of all parts that do.
-func (parts partNodes) add(ref string, nodes int) (sum int) {
-	for i, part := range parts {
-		if i == len(parts)-1 {
-			part[ref] = max(part[ref], nodes)
-		}
-		sum += part[ref]
+// add records that some nodes of the current part need an image, and returns the nodes of all parts that do.
+func (p partNodes) add(ref string, nodes int) int {
+	if p.all == nil {
+		return 0
 	}
-	return min(sum, maxNodes)
+	more := max(0, nodes-p.current[ref])
+	p.current[ref] += more
+	p.all[ref] = min(p.all[ref]+more, maxNodes)
+	return p.all[ref]
 }

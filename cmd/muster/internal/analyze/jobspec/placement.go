@@ -32,7 +32,7 @@ type place struct {
 	submission *submission // The background job or step that runs the command, or nil if the script waits for the command.
 
 	hasEarlierPart, hasLaterPart bool      // The command starts together with other parts of 'srun A : B'.
-	parts                        partNodes // Those of the step so far, ending with the command's own.
+	parts                        partNodes // It is zero outside a step.
 }
 
 // unknownTasks is a number of tasks per node that may be more than one.

@@ -24,9 +24,9 @@ type shell struct {
 	unused map[string]string   // what was assigned to variables that have not been expanded since; shared with children
 	args   []string            // the name and arguments of the function that is being read; nil if they are unknown
 	dir    string              // absolute, or relative to where the job is submitted
-	jump   string              // see jumpOf; while it is set, commands are skipped
-	doubts *doubts             // shared with children
-	budget *int                // bytes left to parse, shared with children: quoted commands can expand without end
+	jumps  jumps
+	doubts *doubts // shared with children
+	budget *int    // bytes left to parse, shared with children: quoted commands can expand without end
 }
 
 func newShell(how reading, dir string) *shell {

@@ -59,8 +59,9 @@ func (sh *shell) commandsIn(f flow, text string, visit func(command)) error {
 		return fmt.Errorf("line %w", err)
 	}
 	w := walker{sh, visit, map[string]*syntax.Stmt{}, map[string]bool{}, nil}
+	outer := w.jumps
 	w.walk(file, f)
-	w.jump = ""
+	w.jumps = outer
 	for _, name := range slices.Sorted(maps.Keys(w.functions)) {
 		if !w.called[name] {
 			w.function(w.functions[name], flow{conditional: true, indirect: true})
@@ -76,38 +77,17 @@ var pathKey = regexp.MustCompile(`\[(/[\w./-]*)\]([=}])`)
 // quotePathKeys quotes the paths that are keys of associative arrays, which the parser would take for arithmetic.
 func quotePathKeys(script string) string { return pathKey.ReplaceAllString(script, `["$1"]$2`) }
 
-// jumpOf returns exit, return, break or continue if a command certainly skips those after it in that way, and otherwise "".
-func jumpOf(c command) string {
-	switch name := c.words[0]; {
-	case c.conditional || c.inLoop:
-	case name == "exit", name == "exec" && len(c.words) > 1:
-		return "exit"
-	case name == "return" && c.depth > 0:
-		return name
-	case name == "break" || name == "continue":
-		return name
-	}
-	return ""
-}
-
-// land ends a jump if it is one of some kinds.
-func (sh *shell) land(kinds ...string) {
-	if slices.Contains(kinds, sh.jump) {
-		sh.jump = ""
-	}
-}
-
 func writesFile(r *syntax.Redirect) bool {
 	return slices.Contains([]syntax.RedirOperator{syntax.RdrOut, syntax.AppOut, syntax.ClbOut, syntax.RdrAll, syntax.AppAll}, r.Op)
 }
 
 func (w walker) walk(node syntax.Node, f flow) {
-	if w.jump != "" {
-		return
-	}
 	var assigns []*syntax.Assign
 	switch n := node.(type) {
 	case *syntax.Stmt:
+		if w.jumps.pending != "" {
+			return
+		}
 		f.background = f.background || n.Background
 		f.redirected = f.redirected || slices.ContainsFunc(n.Redirs, writesFile)
 		if n.Background {
@@ -138,6 +118,7 @@ func (w walker) walk(node syntax.Node, f flow) {
 	case *syntax.WhileClause:
 		f.inLoop = true
 		w.forgetChangedBy(n)
+		defer w.jumps.enterLoop()()
 	case *syntax.DeclClause:
 		assigns = n.Args
 		if w.hidden != nil && declaresLocals(n) {
@@ -169,13 +150,13 @@ func (w walker) walk(node syntax.Node, f flow) {
 
 // enterSubshell returns a function that undoes all later changes to the variables and the directory.
 func (w *walker) enterSubshell() (leave func()) {
-	dir, vars := w.dir, w.vars
+	dir, vars, jumps := w.dir, w.vars, w.jumps
 	w.hidden = nil // its locals are restored with the rest
 	if w.affords(len(w.vars)) {
 		w.spend(len(w.vars))
 		w.vars = maps.Clone(w.vars)
 	}
-	return func() { w.dir, w.vars, w.jump = dir, vars, "" }
+	return func() { w.dir, w.vars, w.jumps = dir, vars, jumps }
 }
 
 func (w walker) walkInSubshell(node syntax.Node, f flow) {
@@ -223,7 +204,7 @@ func (w walker) call(c command) {
 		w.called[name] = false
 		w.visit(c)
 		w.changeDir(c.words)
-		w.jump = jumpOf(c)
+		w.jumps.follow(c)
 		switch name {
 		case "set":
 			if len(c.words) > 1 && !isShellOption.MatchString(c.words[1]) {
@@ -247,8 +228,8 @@ func (w walker) call(c command) {
 // function reads a function's body, and then restores the variables that its locals have hidden.
 func (w walker) function(body *syntax.Stmt, f flow) {
 	w.hidden = map[string][]string{}
+	defer w.jumps.enterFunction()()
 	w.walk(body, f)
-	w.land("return")
 	w.restore(w.hidden)
 }
 
@@ -309,17 +290,17 @@ func (w walker) loop(n *syntax.ForClause, f flow) {
 		w.forgetChangedBy(n)
 	}
 	w.spend((len(values) - 1) * length(n))
+	defer w.jumps.enterLoop()()
 	for _, value := range values {
-		if w.jump != "" {
+		if w.jumps.pending != "" {
 			break
 		}
 		w.vars[name] = []string{value}
 		for _, stmt := range n.Do {
 			w.walk(stmt, f)
 		}
-		w.land("continue")
+		w.jumps.land("continue")
 	}
-	w.land("break")
 }
 
 var sequence = regexp.MustCompile(`^\{(0|[1-9]\d{0,8})\.\.(0|[1-9]\d{0,8})\}$`)
