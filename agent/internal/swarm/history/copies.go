@@ -58,16 +58,18 @@ func (h *History) copiesOf(node string, q query, sent []control.Record) (records
 	for _, r := range sent {
 		known[fileName(r)] = true
 	}
+	own := ownStages{}
 	for c := range h.copies.read(func(name string) bool {
 		start, _, isOfNode := strings.Cut(name, tag)
 		isOfUser := q.UID < 0 || len(q.IDs) > 0 || strings.HasSuffix(start, fmt.Sprint("-", q.UID))
-		return isOfNode && isOfUser && hasID(name) && !known[start+endOf(name)]
+		mayBeWanted := isOfUser || strings.HasSuffix(start, "-0")
+		return isOfNode && mayBeWanted && hasID(name) && !known[start+endOf(name)]
 	}) {
 		if c.Began.Before(q.Since) {
 			break
 		}
-		if q.matches(c) {
-			c.Hosts = nil
+		if q.matches(c) || own.wereServedBy(c) {
+			c.Hosts, own[c.ID] = nil, true
 			records = append(records, c)
 		}
 	}

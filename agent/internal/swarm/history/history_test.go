@@ -128,11 +128,21 @@ func TestUsersPeriodHasWhatALateNodeHasFetchedForThem(t *testing.T) {
 		Files: Files{Log: slog.New(slog.DiscardHandler), Dir: t.TempDir()}, node: &cluster.Node{Options: cluster.Options{Name: "self"}},
 		running: func() []control.Record { return records },
 	}
-	var got []int64
-	for _, r := range h.local("self", query{UID: 1, Since: time.Unix(5, 0)}).Records {
-		got = append(got, r.Began.Unix())
+	h.copies = Files{Log: h.Log, Dir: t.TempDir()}
+	h.node.Scheduler = func(string) bool { return true }
+	for _, r := range records {
+		if _, err := h.handleCopy(t.Context(), "late", r); err != nil {
+			t.Fatal(err)
+		}
 	}
-	if !slices.Equal(got, []int64{16, 10}) {
-		t.Errorf("the records began at %v", got)
+	q := query{UID: 1, Since: time.Unix(5, 0)}
+	for source, list := range map[string][]control.Record{"the node": h.local("self", q).Records, "its copies": h.copiesOf("late", q, nil)} {
+		var got []int64
+		for _, r := range list {
+			got = append(got, r.Began.Unix())
+		}
+		if !slices.Equal(got, []int64{16, 10}) {
+			t.Errorf("the records from %s began at %v", source, got)
+		}
 	}
 }

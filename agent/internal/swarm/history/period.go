@@ -23,23 +23,29 @@ func (h *History) current(ids ...string) []control.Record {
 	return all
 }
 
+// ownStages are the IDs of a user's records so far, going back in time.
+type ownStages map[string]bool
+
+// wereServedBy reports whether a record has what a late node fetched for one of the stages, before its agent knew for whom.
+func (own ownStages) wereServedBy(c control.Record) bool {
+	return c.Job == "" && c.UID == 0 && own[c.ID]
+}
+
 // localPeriod returns every record since q.Since. Host lists are left out: all nodes together would send their square.
 func (h *History) localPeriod(from string, q query) response {
 	r := response{Restricted: !h.trusts(from)}
 	reachesBack := map[int64]bool{} // by user, as records are pruned by user
-	ofUser := map[string]bool{}     // by stage
+	own := ownStages{}
 	for _, c := range h.current() {
 		isSelected := q.UID < 0 || c.UID == q.UID
-		ofUser[c.ID] = ofUser[c.ID] || isSelected
-		servedUser := c.Job == "" && c.UID == 0 && ofUser[c.ID] // before a late task asked, the agent did not know for whom it fetched
 		isHidden := r.Restricted && !tookPart(c, from)
 		if isHidden {
 			continue
 		}
 		if isSelected {
-			reachesBack[c.UID] = c.Began.Before(q.Since)
+			own[c.ID], reachesBack[c.UID] = true, c.Began.Before(q.Since)
 		}
-		isWanted := isSelected || servedUser
+		isWanted := isSelected || own.wereServedBy(c)
 		if isWanted && !c.Began.Before(q.Since) {
 			c.Nodes, c.Hosts = len(c.Hosts), nil
 			r.Records = append(r.Records, c)
