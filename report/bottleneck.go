@@ -29,8 +29,9 @@ func (e explainer) bottleneck(seconds float64) (_ Delay, found bool) {
 		return e.slowLinkDelay(fetcher.Host), true
 	case allLinks || isFetcherSlow: // the links or the CPUs, but not the origin
 	case e.waitedForOrigin(seconds, e.r.Hosts, func(v *visit) float64 { return measured(v.Record).Fetching.Seconds() }):
-		if link, found := e.linkBesideOrigin(e.r.Hosts, seconds); found {
+		if link, found := e.linkBesideOrigin(e.r.Hosts, seconds, func(h Host) float64 { return h.Took }); found {
 			link.Cause = "the " + originOf(e.r.Image) + " was slow" + e.outage() + ", and " + link.Cause
+			link.Remedy += "; " + e.slowOriginRemedy()
 			return link, true
 		}
 		cause := "the " + originOf(e.r.Image) + " was the bottleneck" + fromOrigin(e.r) + e.aboutOrigin()
@@ -48,9 +49,9 @@ func (e explainer) bottleneck(seconds float64) (_ Delay, found bool) {
 
 // linkBesideOrigin returns the delay of a node whose link has taken a noticeable part of some seconds, as when it slowed during a
 // download. Its wait for the origin is then partly due to the link too.
-func (e explainer) linkBesideOrigin(hosts []Host, seconds float64) (_ Delay, found bool) {
+func (e explainer) linkBesideOrigin(hosts []Host, seconds float64, waitOf func(Host) float64) (_ Delay, found bool) {
 	part := seconds * noticeable / enough
-	waited := slices.DeleteFunc(slices.Clone(hosts), func(h Host) bool { return h.Took+h.ReadWait < noticeable*seconds })
+	waited := slices.DeleteFunc(slices.Clone(hosts), func(h Host) bool { return waitOf(h) < noticeable*seconds })
 	node := slowLink(waited, part)
 	if node == "" {
 		return Delay{}, false

@@ -211,15 +211,15 @@ func TestLinkThatDelayedNoReadDoesNotClearTheRegistry(t *testing.T) {
 	stage, hosts := stageOf(4)
 	for i := range hosts {
 		r := &hosts[i].Records[0]
-		r.State.Took, r.State.Phases, r.State.Bytes = second/5, nil, control.Sources{Origin: 10e6, Peer: 30e6}
+		r.State.Took, r.State.Phases, r.State.Bytes = 3*second, nil, control.Sources{Origin: 10e6, Peer: 30e6}
 		r.Waits = control.Waits{Reads: 10 * second, Origin: 10 * second, Work: control.Work{Origin: 10 * second, Peer: second / 10, Paced: 30e6}}
 		if i == 0 {
 			r.Waits = control.Waits{Work: control.Work{Origin: 30 * second, Peer: 30 * second, Paced: 30e6}}
 		}
 	}
 	r, err := report.Of(stage, hosts, 0)
-	if err != nil || r.Reads.Source != "registry" {
-		t.Errorf("%v, %+v", err, r.Reads)
+	if err != nil || r.Reads.Source != "registry" || strings.Contains(r.Delays[0].Remedy, "exclude") {
+		t.Errorf("%v, %+v, %+v", err, r.Reads, r.Delays)
 	}
 }
 

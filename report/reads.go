@@ -231,10 +231,11 @@ func (e explainer) reads() []Delay {
 		d.Kind = CauseParent
 		d.Remedy = "ask the administrator to check the network links and the load of the job's nodes, and of others that had the image"
 	default:
-		d.Cause += e.aboutOrigin()
 		d.Remedy = slowSourceRemedy(originOf(r.Image))
-		if link, found := e.linkBesideOrigin(e.hostsDuringReads(), d.Seconds); found {
-			d.Cause, d.Remedy = d.Cause+", and "+link.Cause, link.Remedy+"; "+d.Remedy
+		if link, found := e.linkBesideOrigin(e.hostsDuringReads(), d.Seconds, func(h Host) float64 { return h.ReadWait }); found {
+			d.Cause, d.Remedy = d.Cause+e.outage()+", and "+link.Cause, link.Remedy+"; "+d.Remedy
+		} else {
+			d.Cause += e.aboutOrigin()
 		}
 	}
 	d.Remedy += ", or " + by.prestage(r.Image)
