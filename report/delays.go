@@ -397,10 +397,23 @@ func (e explainer) withoutIndex(image string, seconds float64) Delay {
 		if limit.Kind == CauseLink || limit.Kind == CauseDisk || limit.Kind == causeAgent {
 			d.Remedy = limit.Remedy + "; for the index, " + d.Remedy
 		}
+	} else if e.outlastsItsWork(seconds) {
+		return e.unexplained("while node %s waited for layers without an index, for much longer than their download took")
 	} else if e.r.Bytes.Origin > 0 {
 		d.Cause += fromOrigin(e.r) + e.outage()
 	}
 	return d
+}
+
+// slowestIndexing is the bytes per second that even a slow core indexes.
+const slowestIndexing = 40e6
+
+// outlastsItsWork reports whether fetching and indexing the image cannot explain some seconds. It is false if another job may have done
+// that work.
+func (e explainer) outlastsItsWork(seconds float64) bool {
+	transfer := e.most(func(v *visit) float64 { return (measured(v.Record).Fetching + v.Work.Peer + v.Work.Write).Seconds() })
+	isMeasured := transfer > 0 && 2*e.r.Bytes.Origin > e.r.Size && e.longest.Work.Busy < busyHost
+	return isMeasured && transfer+float64(e.r.Size)/slowestIndexing < enough*seconds
 }
 
 func (e explainer) indexing(seconds float64) Delay {

@@ -218,3 +218,22 @@ func TestSeveralLateNodesAreCounted(t *testing.T) {
 		t.Errorf("%+v, %v", r.Delays, err)
 	}
 }
+
+// In the first row, the nodes have lost 4 s in lookups at a paused agent outside the job.
+func TestMissingIndexExplainsOnlyItsOwnWork(t *testing.T) {
+	for size, want := range map[int64]report.Cause{13e6: report.CauseUnknown, 600e6: "no index"} {
+		stage, hosts := stageOf(2)
+		stage.Asked = control.Mounted
+		for i := range hosts {
+			c := &hosts[i].Records[0]
+			c.State.Took, c.State.Total, c.State.Bytes = 9*second/2, size, control.Sources{Origin: size / 2, Peer: size / 2}
+			c.Work = control.Work{Origin: second / 2, Peer: second / 100, Paced: size / 2}
+			c.State.Phases = []control.Phase{{Name: control.PointResolved}, {Name: control.PointIndexed, End: 9 * second / 2}}
+			c.StartWait = &control.StartWait{Spans: []control.Phase{{End: 9 * second / 2}}, Unindexed: stage.Image, Fetching: second / 2}
+		}
+		r, err := report.Of(stage, hosts, 0)
+		if err != nil || len(r.Delays) != 1 || r.Delays[0].Kind != want {
+			t.Errorf("%d bytes: %v, %+v", size, err, r.Delays)
+		}
+	}
+}
