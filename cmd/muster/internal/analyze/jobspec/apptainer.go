@@ -17,6 +17,12 @@ import (
 func (r *scriptReader) apptainer(at place, args []string) (place, []string) {
 	c, err := cmdline.Parse(args)
 	switch {
+	case errors.Is(err, cmdline.ErrNoImage) && strings.Contains(strings.Join(args, " "), "cache clean"):
+		if len(r.job.Images) > 0 {
+			clear(r.cached)
+			r.job.note(fmt.Sprintf("Line %d empties Apptainer's cache; a node's further pull of the same image is not counted.", at.line))
+		}
+		return at, args
 	case errors.Is(err, cmdline.ErrNoImage) && (len(args) == 0 || !isUnknown(args[0])): // the verb is known
 		return at, args
 	case err != nil && slices.Contains([]string{"--version", "--help", "-h"}, args[len(args)-1]):
@@ -58,9 +64,16 @@ func (r *scriptReader) countPullsOfTasks(at place, c cmdline.Command) {
 	if followsSmallerStep && !r.hasLocalCache() {
 		r.job.note(fmt.Sprintf("Line %d is priced as a pull on each node; with a shared cache, it finds the image of an earlier step instead.", at.line))
 	}
+	missesCache := !isCached || r.detached[ref] > 0
+	if at.isDetached && missesCache { // it starts beside the task's earlier containers
+		r.detached[ref]++
+		isCached, followsSmallerStep = false, false
+		at.tasks = cmp.Or(at.tasks, 1) * r.detached[ref]
+	}
+	startsInLoop := at.isDetached && at.inLoop
 	switch {
 	case isCached && !r.isOn(c, "disable-cache"):
-	case at.tasks == unknownTasks:
+	case at.tasks < 0 || startsInLoop:
 		r.job.note("Without muster, each of a node's tasks may pull the image by itself, but only one pull is counted; the real wait can be several times as long.")
 	case followsSmallerStep && at.tasks <= 1: // only the step on most nodes is priced
 		r.job.image(ref).PullsPerNode = 0
@@ -144,7 +157,9 @@ func (r *scriptReader) pull(at place, c cmdline.Command) {
 		file = path.Join(dir, file)
 	}
 	r.convert(at, ref, file)
-	r.cached[ref] = at.running() == 1
+	if !r.isOn(c, "disable-cache") {
+		r.cached[ref] = at.running() == 1
+	}
 }
 
 // pulledName is the file that "apptainer pull" writes by default.

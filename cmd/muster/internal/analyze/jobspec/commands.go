@@ -37,6 +37,7 @@ type scriptReader struct {
 	components   []options         // the directives of each component of the job
 	written      map[string]source // the files that the script pulls, builds or copies, by fileKey; pulled ones also by base name
 	containers   map[string]source // enroot's containers, by name
+	detached     map[string]int    // by image, the containers that a task has started in the background since the last wait
 	cached       map[string]bool   // the images that one node has pulled into a runtime's cache
 	searched     map[string]bool   // the words that have been looked up as scripts, with their directories
 	selections   map[string]bool   // the nodes that steps have asked for by name
@@ -55,7 +56,8 @@ func newScriptReader(j *Job, components []options) *scriptReader {
 	}
 	return &scriptReader{
 		job: j, shell: sh, components: components, inBackground: map[string]int{}, inGroups: map[groupUse]int{},
-		written: map[string]source{}, containers: map[string]source{}, cached: map[string]bool{}, selections: map[string]bool{},
+		detached: map[string]int{},
+		written:  map[string]source{}, containers: map[string]source{}, cached: map[string]bool{}, selections: map[string]bool{},
 		searched: map[string]bool{},
 	}
 }
@@ -86,6 +88,7 @@ func (r *scriptReader) command(at place, c command) {
 	}
 	if words[0] == "wait" {
 		clear(r.inBackground)
+		clear(r.detached)
 	}
 	if at.conditional && !at.inLoop && len(r.job.Images) > 0 {
 		switch words[0] {
@@ -219,7 +222,7 @@ func (r *scriptReader) launch(at place, o options) place {
 	if err != nil {
 		n, at.assumption = 0, "the number of nodes is only known when the script runs; all are assumed"
 	}
-	at.nodes, at.launched = cmp.Or(n, at.nodes), true
+	at.nodes, at.launched, at.isDetached = cmp.Or(n, at.nodes), true, false
 	r.job.skipDefinitions(o)
 	r.job.noteReadiness(o)
 	if _, readsFile := o["multi-prog"]; readsFile {

@@ -15,6 +15,8 @@ var (
 	localPrograms = append(strings.Fields(`time env exec eval command nohup timeout nice numactl taskset stdbuf sudo xargs`), shells...)
 	// mpiLaunchers run their arguments on the nodes of the job.
 	mpiLaunchers = strings.Fields(`mpirun mpiexec mpiexec.hydra mpirun_rsh orterun prterun mpprun ibrun aprun jsrun lrun`)
+	// workerLaunchers run their arguments several times on their own node.
+	workerLaunchers = strings.Fields(`torchrun deepspeed accelerate horovodrun`)
 
 	maxProcs = regexp.MustCompile(`^(-[0rtx]*P|--max-procs)`)
 )
@@ -27,6 +29,7 @@ type place struct {
 	launched   bool        // The command runs on each of these nodes, and not only on the first.
 	tasks      int         // A node runs the command so many times at once; 0 means once. See also unknownTasks.
 	assumption string      // Why the nodes are a guess, as part of a note; empty if they are known.
+	isDetached bool        // The node's shell runs the command itself in the background, and not as a step.
 	container  bool        // The command runs in a container whose image is already counted.
 	groups     []int       // The components of a heterogeneous job that the step runs on, if known.
 	submission *submission // The background job or step that runs the command, or nil if the script waits for the command.
@@ -53,6 +56,7 @@ func (at place) within(f flow) place {
 	if f.conditional && at.launched && at.nodes > 1 {
 		at.assumption = cmp.Or(at.assumption, "the condition is assumed to hold on all nodes")
 	}
+	at.isDetached = at.isDetached || f.background
 	at.background, at.indirect = at.background || f.background, at.indirect || f.indirect
 	if f.indirect && !at.launched {
 		at.launched, at.assumption = true, "the function is assumed to run on all nodes"
@@ -64,10 +68,14 @@ func (at place) within(f flow) place {
 func (r *scriptReader) behind(at place, program string, args []string) place {
 	isParallelXargs := program == "xargs" && slices.ContainsFunc(args, maxProcs.MatchString)
 	if program == "parallel" || isParallelXargs {
-		at.inLoop, at.background = true, true
+		at.inLoop, at.background, at.isDetached = true, true, true
+	}
+	if slices.Contains(workerLaunchers, program) {
+		at.tasks = unknownTasks
 	}
 	switch {
 	case slices.Contains(mpiLaunchers, program):
+		at.isDetached = false
 		at.launched, at.assumption, at.tasks = true, "", cmp.Or(r.ranksPerNode(args), unknownTasks)
 		if strings.Contains(strings.Join(args, " "), " : -") {
 			at.assumption = "each program of " + program + " is assumed to run on all nodes"

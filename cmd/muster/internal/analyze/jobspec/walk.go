@@ -77,6 +77,18 @@ var pathKey = regexp.MustCompile(`\[(/[\w./-]*)\]([=}])`)
 // quotePathKeys quotes the paths that are keys of associative arrays, which the parser would take for arithmetic.
 func quotePathKeys(script string) string { return pathKey.ReplaceAllString(script, `["$1"]$2`) }
 
+// hasStep reports whether a command, or one of a pair of commands, is srun.
+func hasStep(s *syntax.Stmt) bool {
+	isStep := func(s *syntax.Stmt) bool {
+		call, ok := s.Cmd.(*syntax.CallExpr)
+		return ok && len(call.Args) > 0 && call.Args[0].Lit() == "srun"
+	}
+	if pipe, ok := s.Cmd.(*syntax.BinaryCmd); ok {
+		return isStep(pipe.X) || isStep(pipe.Y)
+	}
+	return isStep(s)
+}
+
 func writesFile(r *syntax.Redirect) bool {
 	return slices.Contains([]syntax.RedirOperator{syntax.RdrOut, syntax.AppOut, syntax.ClbOut, syntax.RdrAll, syntax.AppAll}, r.Op)
 }
@@ -97,6 +109,10 @@ func (w walker) walk(node syntax.Node, f flow) {
 		f.conditional = true
 	case *syntax.BinaryCmd:
 		if n.Op == syntax.Pipe || n.Op == syntax.PipeAll {
+			if hasStep(n.X) && hasStep(n.Y) {
+				defer w.visit(command{line: n.End().Line(), words: []string{"wait"}, flow: f})
+				f.background = true
+			}
 			first := f
 			first.redirected = true
 			w.walkInSubshell(n.X, first)
