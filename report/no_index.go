@@ -1,0 +1,81 @@
+package report
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+)
+
+// indexers returns the visits that may have built the run's layer indexes. Without agents, one task of a node builds them, and the
+// others only find them in the cache after waiting for it.
+func (e explainer) indexers() []*visit {
+	return slices.DeleteFunc(e.witnesses(), func(v *visit) bool {
+		sharesCache := v.Agentless && e.longest.Agentless && v.State.Host == e.longest.State.Host
+		return v.ID != e.longest.ID && !sharesCache
+	})
+}
+
+// unindexed returns the name of the image if the run had no layer index for it.
+func (e explainer) unindexed() string {
+	for _, v := range e.indexers() {
+		if image := measured(v.Record).Unindexed; image != "" && !isFile(image) {
+			return image
+		}
+	}
+	return ""
+}
+
+// failedLookup begins the HostState.Fallback of a start that could not find out whether its image has an index.
+const failedLookup = "the lookup of an index"
+
+func (e explainer) withoutIndex(image string, seconds float64) Delay {
+	const effect = ", so its layers had to be downloaded before it could be mounted"
+	d := Delay{
+		Kind: causeNoIndex, Cause: "the image has no usable layer index" + effect,
+		Remedy: fmt.Sprintf("run 'muster index push %s' once, so that jobs start before the download ends; without push access, "+
+			"later jobs get the index if index.location is set; otherwise %s", shellWord(image), e.by.prestage(image)),
+	}
+	limit, found := e.bottleneck(seconds)
+	switch {
+	case slices.ContainsFunc(e.indexers(), func(v *visit) bool { return measured(v.Record).NoSeekPoints }):
+		d.Cause = "the image's compression has no seek points for a layer index" + effect
+		d.Remedy = "push the image with gzip or zstd:chunked layers and run 'muster index push' for it, or " + e.by.prestage(image)
+	case slices.ContainsFunc(e.indexers(), func(v *visit) bool { return strings.Contains(v.State.Fallback, failedLookup) }):
+		d.Cause = "the lookup of the image's layer index failed" + effect
+		d.Remedy = "see the note on that lookup, or " + e.by.prestage(image)
+	case !found && e.outlastsItsWork(seconds):
+		return e.unexplained("while node %s waited for layers without an index, for much longer than their download took")
+	}
+	if found {
+		d.Cause += ", and " + limit.Cause
+		if limit.Kind == CauseLink || limit.Kind == CauseDisk || limit.Kind == causeAgent {
+			d.Remedy = limit.Remedy + "; for the index, " + d.Remedy
+		}
+	} else if e.r.Bytes.Origin > 0 {
+		d.Cause += fromOrigin(e.r) + e.outage()
+	}
+	return d
+}
+
+// slowestIndexing is the bytes per second that even a slow core indexes.
+const slowestIndexing = 40e6
+
+// outlastsItsWork reports whether fetching and indexing the image cannot explain some seconds. It is false if another job may have done
+// that work.
+func (e explainer) outlastsItsWork(seconds float64) bool {
+	transfer := e.most(func(v *visit) float64 { return (measured(v.Record).Fetching + v.Work.Peer + v.Work.Write).Seconds() })
+	isMeasured := transfer > 0 && 2*e.r.Bytes.Origin > e.r.Size && e.longest.Work.Busy < busyHost
+	return isMeasured && transfer+float64(e.r.Size)/slowestIndexing < enough*seconds
+}
+
+func (e explainer) indexing(seconds float64) Delay {
+	if image := e.unindexed(); image != "" {
+		return e.withoutIndex(image, seconds)
+	}
+	d, found := e.bottleneck(seconds)
+	if !found {
+		return e.unexplained("while node %s fetched and loaded the layer indexes")
+	}
+	d.Cause = "the layer indexes or small layers had to be fetched, and " + d.Cause
+	return d
+}
