@@ -64,13 +64,15 @@ func (r *scriptReader) countPullsOfTasks(at place, c cmdline.Command) {
 	if followsSmallerStep && !r.hasLocalCache() {
 		r.job.note(fmt.Sprintf("Line %d is priced as a pull on each node; with a shared cache, it finds the image of an earlier step instead.", at.line))
 	}
-	missesCache := !isCached || r.detached[ref] > 0
-	if at.isDetached && missesCache { // it starts beside the task's earlier containers
-		r.detached[ref]++
+	others := r.detached[ref]
+	missesCache := !isCached || len(others) > 0
+	isNewJob := at.job != nil && !slices.Contains(others, at.job) && len(others) < maxIterations
+	if isNewJob && missesCache { // it starts beside the task's earlier containers
+		r.detached[ref] = append(others, at.job)
 		isCached, followsSmallerStep = false, false
-		at.tasks = cmp.Or(at.tasks, 1) * r.detached[ref]
+		at.tasks = cmp.Or(at.tasks, 1) * (len(others) + 1)
 	}
-	startsInLoop := at.isDetached && at.inLoop
+	startsInLoop := at.job != nil && at.inLoop
 	switch {
 	case isCached && !r.isOn(c, "disable-cache"):
 	case at.tasks < 0 || startsInLoop:

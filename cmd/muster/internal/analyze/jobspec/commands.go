@@ -33,15 +33,16 @@ var (
 type scriptReader struct {
 	job          *Job
 	shell        *shell
-	inGroups     map[groupUse]int  // the nodes that steps have needed an image on
-	components   []options         // the directives of each component of the job
-	written      map[string]source // the files that the script pulls, builds or copies, by fileKey; pulled ones also by base name
-	containers   map[string]source // enroot's containers, by name
-	detached     map[string]int    // by image, the containers that a task has started in the background since the last wait
-	cached       map[string]bool   // the images that one node has pulled into a runtime's cache
-	searched     map[string]bool   // the words that have been looked up as scripts, with their directories
-	selections   map[string]bool   // the nodes that steps have asked for by name
-	inBackground map[string]int    // by image, the nodes of the steps that the script has not waited for yet
+	inGroups     map[groupUse]int       // the nodes that steps have needed an image on
+	components   []options              // the directives of each component of the job
+	written      map[string]source      // the files that the script pulls, builds or copies, by fileKey; pulled ones also by base name
+	containers   map[string]source      // enroot's containers, by name
+	detached     map[string][]*shellJob // by image, the background jobs that have started it since the last wait
+	cached       map[string]bool        // the images that one node has pulled into Apptainer's cache
+	migrated     map[string]bool        // likewise, into the shared storage of another runtime
+	searched     map[string]bool        // the words that have been looked up as scripts, with their directories
+	selections   map[string]bool        // the nodes that steps have asked for by name
+	inBackground map[string]int         // by image, the nodes of the steps that the script has not waited for yet
 	foreign      []foreignUse
 	scripts      []string  // other scripts that this script runs
 	named        []mention // words that look like images, in commands that were not understood
@@ -56,8 +57,8 @@ func newScriptReader(j *Job, components []options) *scriptReader {
 	}
 	return &scriptReader{
 		job: j, shell: sh, components: components, inBackground: map[string]int{}, inGroups: map[groupUse]int{},
-		detached: map[string]int{},
-		written:  map[string]source{}, containers: map[string]source{}, cached: map[string]bool{}, selections: map[string]bool{},
+		detached: map[string][]*shellJob{}, migrated: map[string]bool{},
+		written: map[string]source{}, containers: map[string]source{}, cached: map[string]bool{}, selections: map[string]bool{},
 		searched: map[string]bool{},
 	}
 }
@@ -143,6 +144,7 @@ func (r *scriptReader) programs(at, outer place, words []string) {
 				return
 			}
 			if c.verb == "exec" && !c.outside {
+				at.job = nil
 				at, words = fluxExec(at, c.args)
 				isProgram = true
 				continue
@@ -189,7 +191,10 @@ func (r *scriptReader) programs(at, outer place, words []string) {
 // srun adds the images of a step. Its parts, as in 'srun A : B', start together.
 func (r *scriptReader) srun(outer place, words []string) {
 	var previous options
-	inParts := map[string]int{}
+	inParts := outer.piped
+	if inParts == nil {
+		inParts = map[string]int{}
+	}
 	for part := 0; len(words) > 0; part++ {
 		own := words
 		words = nil
@@ -222,7 +227,7 @@ func (r *scriptReader) launch(at place, o options) place {
 	if err != nil {
 		n, at.assumption = 0, "the number of nodes is only known when the script runs; all are assumed"
 	}
-	at.nodes, at.launched, at.isDetached = cmp.Or(n, at.nodes), true, false
+	at.nodes, at.launched, at.job = cmp.Or(n, at.nodes), true, nil
 	r.job.skipDefinitions(o)
 	r.job.noteReadiness(o)
 	if _, readsFile := o["multi-prog"]; readsFile {

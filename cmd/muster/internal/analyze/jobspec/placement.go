@@ -29,7 +29,6 @@ type place struct {
 	launched   bool        // The command runs on each of these nodes, and not only on the first.
 	tasks      int         // A node runs the command so many times at once; 0 means once. See also unknownTasks.
 	assumption string      // Why the nodes are a guess, as part of a note; empty if they are known.
-	isDetached bool        // The node's shell runs the command itself in the background, and not as a step.
 	container  bool        // The command runs in a container whose image is already counted.
 	groups     []int       // The components of a heterogeneous job that the step runs on, if known.
 	submission *submission // The background job or step that runs the command, or nil if the script waits for the command.
@@ -56,7 +55,7 @@ func (at place) within(f flow) place {
 	if f.conditional && at.launched && at.nodes > 1 {
 		at.assumption = cmp.Or(at.assumption, "the condition is assumed to hold on all nodes")
 	}
-	at.isDetached = at.isDetached || f.background
+	at.job, at.piped = cmp.Or(f.job, at.job), f.piped
 	at.background, at.indirect = at.background || f.background, at.indirect || f.indirect
 	if f.indirect && !at.launched {
 		at.launched, at.assumption = true, "the function is assumed to run on all nodes"
@@ -68,14 +67,14 @@ func (at place) within(f flow) place {
 func (r *scriptReader) behind(at place, program string, args []string) place {
 	isParallelXargs := program == "xargs" && slices.ContainsFunc(args, maxProcs.MatchString)
 	if program == "parallel" || isParallelXargs {
-		at.inLoop, at.background, at.isDetached = true, true, true
+		at.inLoop, at.background, at.job = true, true, new(shellJob)
 	}
 	if slices.Contains(workerLaunchers, program) {
 		at.tasks = unknownTasks
 	}
 	switch {
 	case slices.Contains(mpiLaunchers, program):
-		at.isDetached = false
+		at.job = nil
 		at.launched, at.assumption, at.tasks = true, "", cmp.Or(r.ranksPerNode(args), unknownTasks)
 		if strings.Contains(strings.Join(args, " "), " : -") {
 			at.assumption = "each program of " + program + " is assumed to run on all nodes"
@@ -99,6 +98,9 @@ func (r *scriptReader) behind(at place, program string, args []string) place {
 		}
 	case !at.launched && !slices.Contains(localPrograms, program):
 		at.launched, at.assumption = true, describe(program)+" is assumed to start the container on all nodes"
+		if program != "parallel" { // such as ssh, which may run each command on another node
+			at.job = nil
+		}
 	}
 	return at
 }

@@ -80,10 +80,10 @@ func (r *scriptReader) engine(at place, program string, args []string) {
 			s = source{ref: normalizeRef(operands[0]), route: engines[program]}
 		}
 		if args[0] == "pull" && s.route == Prepared {
-			r.cached[s.ref] = true
+			r.migrated[s.ref] = true
 		}
 	}
-	if s.route == Prepared && r.cached[s.ref] {
+	if s.route == Prepared && r.migrated[s.ref] {
 		s.route = Converted
 	}
 	r.useIfAlone(at, program, s)

@@ -32,7 +32,13 @@ type flow struct {
 	redirected  bool // its output goes to a file or a pipe
 	indirect    bool // in a function that the script is not seen to call
 	depth       int  // of function calls
+
+	job   *shellJob      // nil unless the node's shell runs the command itself in the background, and not as a step
+	piped map[string]int // in a pipeline of steps, the nodes that need each image; otherwise nil
 }
+
+// A shellJob is one execution of a command in the background. Its own commands run in turn.
+type shellJob struct{ _ byte } // pointers to empty structs may be equal
 
 // A walker visits a script's commands in the order in which they would run. It takes every branch.
 type walker struct {
@@ -103,15 +109,15 @@ func (w walker) walk(node syntax.Node, f flow) {
 		f.background = f.background || n.Background
 		f.redirected = f.redirected || slices.ContainsFunc(n.Redirs, writesFile)
 		if n.Background {
+			f.job = new(shellJob)
 			defer w.enterSubshell()()
 		}
 	case *syntax.IfClause, *syntax.CaseClause:
 		f.conditional = true
 	case *syntax.BinaryCmd:
 		if n.Op == syntax.Pipe || n.Op == syntax.PipeAll {
-			if hasStep(n.X) && hasStep(n.Y) {
-				defer w.visit(command{line: n.End().Line(), words: []string{"wait"}, flow: f})
-				f.background = true
+			if f.piped == nil && hasStep(n.X) && hasStep(n.Y) {
+				f.piped = map[string]int{}
 			}
 			first := f
 			first.redirected = true
