@@ -67,3 +67,12 @@ func TestLoopsKeepWhatTheyDoNotReplace(t *testing.T) {
 		}
 	}
 }
+
+func TestOnlyZshExpandsAWholeArrayByItsName(t *testing.T) {
+	for shell, nodes := range map[string]int{"bash": 0, "zsh": 2} {
+		j, err := parse("#!/bin/"+shell+"\n#SBATCH -N8\nO=(--image=a -N2)\nsrun $O x", onlyPWD)
+		if err != nil || j.Uses()[0].Nodes != nodes {
+			t.Errorf("%s: %v, %+v", shell, err, j)
+		}
+	}
+}

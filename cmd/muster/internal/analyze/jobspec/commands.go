@@ -87,10 +87,7 @@ func (r *scriptReader) command(at place, c command) {
 		r.printed(at, c)
 		return
 	}
-	if words[0] == "wait" {
-		clear(r.inBackground)
-		clear(r.detached)
-	}
+	r.followPause(at, words[0])
 	if at.conditional && !at.inLoop && len(r.job.Images) > 0 {
 		switch words[0] {
 		case "break":
@@ -100,6 +97,22 @@ func (r *scriptReader) command(at place, c command) {
 		}
 	}
 	r.programs(at, at, words)
+}
+
+// followPause notes what a program of the script does to the jobs and steps in the background.
+func (r *scriptReader) followPause(at place, program string) {
+	switch {
+	case program == "wait":
+		if at.conditional && len(r.detached) > 0 {
+			r.job.note(fmt.Sprintf("Line %d: the script is assumed to wait here each time, so later containers do not start beside earlier ones.", at.line))
+		}
+		clear(r.inBackground)
+		clear(r.detached)
+	case program == "sleep" && !at.background: // as in a loop that limits the number of jobs
+		for _, jobs := range r.detached {
+			jobs[len(jobs)-1].mayNotRun = true
+		}
+	}
 }
 
 // programs adds the images that some words start at a place. outer is the place of the whole command. Any word may be a program,
@@ -291,6 +304,10 @@ func (r *scriptReader) nested(at place, text string) {
 	outer := r.shell
 	r.shell = outer.child()
 	defer func() { r.shell = outer }()
+	if at.launched && at.job == nil { // the shell may be on another node
+		defer func(jobs map[string][]*shellJob) { r.detached = jobs }(r.detached)
+		r.detached = map[string][]*shellJob{}
+	}
 	r.eval(at, text, flow{})
 }
 

@@ -53,6 +53,7 @@ type reading struct {
 	getenv          func(string) string
 	nodes           int  // replaces a script's node count, unless 0
 	takesLastChoice bool // A variable that is assigned under a condition has the last such value, and is not unknown.
+	isZsh           bool
 }
 
 const (

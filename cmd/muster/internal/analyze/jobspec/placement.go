@@ -98,7 +98,7 @@ func (r *scriptReader) behind(at place, program string, args []string) place {
 		}
 	case !at.launched && !slices.Contains(localPrograms, program):
 		at.launched, at.assumption = true, describe(program)+" is assumed to start the container on all nodes"
-		if program != "parallel" { // such as ssh, which may run each command on another node
+		if program != "parallel" && !r.job.hasOneNode() { // such as ssh, which may run each command on another node
 			at.job = nil
 		}
 	}

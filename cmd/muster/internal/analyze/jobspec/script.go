@@ -49,6 +49,9 @@ func parseScript(text string, how reading) (*Job, error) {
 		return nil, err
 	}
 	maps.Copy(components[0], ofFlux)
+	first, _, _ := strings.Cut(strings.TrimSpace(text), "\n")
+	hasShebang := strings.HasPrefix(first, "#!")
+	how.isZsh = hasShebang && strings.Contains(first, "zsh")
 	j.script, j.reading, j.isHeterogeneous = text, how, len(components) > 1
 	ownNodes, _ := components[0].nodes()
 	if m := otherDirective.FindStringSubmatch(text); m != nil && ownNodes == 0 {
@@ -79,8 +82,8 @@ func parseScript(text string, how reading) (*Job, error) {
 		}
 	}
 	j.placeScriptsContainer(text[len(header(text)):])
-	if first, _, _ := strings.Cut(strings.TrimSpace(text), "\n"); strings.HasPrefix(first, "#!") &&
-		(!strings.Contains(first, "sh") || strings.Contains(first, "csh")) {
+	isPOSIX := strings.Contains(first, "sh") && !strings.Contains(first, "csh")
+	if hasShebang && !isPOSIX {
 		j.skip("The script is not for a POSIX shell; only its directives were read.")
 		return j, nil
 	}

@@ -230,7 +230,7 @@ func (sh *shell) parameter(p *syntax.ParamExp) string {
 	name := p.Param.Value
 	delete(sh.unused, name)
 	elements, set := sh.variable(name)
-	if variableName.MatchString(name) && len(elements) > 1 && p.Index == nil { // an array's name alone is its first element
+	if variableName.MatchString(name) && len(elements) > 1 && p.Index == nil && !sh.isZsh { // an array's name alone is its first element
 		elements = elements[:1]
 	}
 	value := strings.Join(elements, " ")
