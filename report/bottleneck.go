@@ -29,7 +29,8 @@ func (e explainer) bottleneck(seconds float64) (_ Delay, found bool) {
 		return e.slowLinkDelay(fetcher.Host), true
 	case allLinks || isFetcherSlow: // the links or the CPUs, but not the origin
 	case e.waitedForOrigin(seconds, e.r.Hosts, func(v *visit) float64 { return measured(v.Record).Fetching.Seconds() }):
-		if link, found := e.linkBesideOrigin(e.r.Hosts, seconds, func(h Host) float64 { return h.Took }); found {
+		if nodes := linksBesideOrigin(e.r.Hosts, seconds, func(h Host) float64 { return h.Took }); len(nodes) > 0 {
+			link := e.slowLinkDelay(nodes...)
 			link.Cause = "the " + originOf(e.r.Image) + " was slow" + e.outage() + ", and " + link.Cause
 			link.Remedy += "; " + e.slowOriginRemedy()
 			return link, true
@@ -47,16 +48,16 @@ func (e explainer) bottleneck(seconds float64) (_ Delay, found bool) {
 	return Delay{}, false
 }
 
-// linkBesideOrigin returns the delay of a node whose link has taken a noticeable part of some seconds, as when it slowed during a
-// download. Its wait for the origin is then partly due to the link too.
-func (e explainer) linkBesideOrigin(hosts []Host, seconds float64, waitOf func(Host) float64) (_ Delay, found bool) {
+// linksBesideOrigin returns the nodes whose links have taken a noticeable part of some seconds, as when one slowed during a
+// download. Their waits for the origin are then partly due to the links too.
+func linksBesideOrigin(hosts []Host, seconds float64, waitOf func(Host) float64) (nodes []string) {
 	part := seconds * noticeable / enough
 	waited := slices.DeleteFunc(slices.Clone(hosts), func(h Host) bool { return waitOf(h) < noticeable*seconds })
 	node := slowLink(waited, part)
 	if node == "" {
-		return Delay{}, false
+		return nil
 	}
-	return e.slowLinkDelay(withLikeLinks(node, waited, part)...), true
+	return withLikeLinks(node, waited, part)
 }
 
 // aboutOrigin continues a sentence that blames the image's origin with its outage, or with what else could have caused the wait.

@@ -221,7 +221,12 @@ func TestSeveralLateNodesAreCounted(t *testing.T) {
 
 // In the first row, the nodes have lost 4 s in lookups at a paused agent outside the job.
 func TestMissingIndexExplainsOnlyItsOwnWork(t *testing.T) {
-	for size, want := range map[int64]report.Cause{13e6: report.CauseUnknown, 600e6: "no index"} {
+	for _, tt := range []struct {
+		size         int64
+		noSeekPoints bool
+		want         report.Cause
+	}{{13e6, false, report.CauseUnknown}, {13e6, true, report.CauseUnknown}, {600e6, false, "no index"}, {600e6, true, "no index"}} {
+		size, want := tt.size, tt.want
 		stage, hosts := stageOf(2)
 		stage.Asked = control.Mounted
 		for i := range hosts {
@@ -230,6 +235,7 @@ func TestMissingIndexExplainsOnlyItsOwnWork(t *testing.T) {
 			c.Work = control.Work{Origin: second / 2, Peer: second / 100, Paced: size / 2}
 			c.State.Phases = []control.Phase{{Name: control.PointResolved}, {Name: control.PointIndexed, End: 9 * second / 2}}
 			c.StartWait = &control.StartWait{Spans: []control.Phase{{End: 9 * second / 2}}, Unindexed: stage.Image, Fetching: second / 2}
+			c.StartWait.NoSeekPoints = tt.noSeekPoints
 		}
 		r, err := report.Of(stage, hosts, 0)
 		if err != nil || len(r.Delays) != 1 || r.Delays[0].Kind != want {

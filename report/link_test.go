@@ -252,3 +252,22 @@ func TestLinkThatSlowsDuringTheDownloadIsNamed(t *testing.T) {
 		t.Errorf("%v, %+v", err, r.Delays)
 	}
 }
+
+// One node receives 10 GB from its peers a little more slowly than the others, which may have been after the reads.
+func TestLinkIsNamedBesideTheRegistryOnlyIfItsReadsWaitedLonger(t *testing.T) {
+	for othersWait, isNamed := range map[time.Duration]bool{10 * second: false, 7 * second: true} {
+		stage, hosts := stageOf(4)
+		for i := range hosts {
+			r := &hosts[i].Records[0]
+			r.State.Took, r.State.Phases, r.State.Bytes = second/5, nil, control.Sources{Origin: 3e9, Peer: 10e9}
+			r.Waits = control.Waits{Reads: othersWait, Origin: othersWait, Work: control.Work{Origin: 60 * second, Peer: 8 * second, Paced: 10e9}}
+			if i == 0 {
+				r.Waits.Reads, r.Waits.Work.Peer = 10*second, 11100*time.Millisecond
+			}
+		}
+		r, err := report.Of(stage, hosts, 0)
+		if err != nil || r.Reads.Source != "registry" || strings.Contains(r.Delays[0].Remedy, "exclude") != isNamed {
+			t.Errorf("the others waited %v: %v, %+v, %+v", othersWait, err, r.Reads, r.Delays)
+		}
+	}
+}

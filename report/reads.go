@@ -3,6 +3,7 @@ package report
 import (
 	"cmp"
 	"fmt"
+	"maps"
 	"slices"
 	"strings"
 	"time"
@@ -124,6 +125,19 @@ func (e explainer) waitedAloneInReads() bool {
 	return len(waited) == 1 || 2*len(waited) < len(e.r.Hosts)
 }
 
+// linksThatProlongedReads returns the nodes behind slow links whose reads have waited noticeably longer than the median node's. The
+// others may have lost their time in the background.
+func (e explainer) linksThatProlongedReads() []string {
+	waitOf := map[string]float64{}
+	for _, h := range e.r.Hosts {
+		waitOf[h.Host] = h.ReadWait
+	}
+	waits := slices.Sorted(maps.Values(waitOf))
+	longer := waits[(len(waits)-1)/2] + noticeable*e.r.Reads.Seconds
+	nodes := linksBesideOrigin(e.hostsDuringReads(), e.r.Reads.Seconds, func(h Host) float64 { return h.ReadWait })
+	return slices.DeleteFunc(nodes, func(node string) bool { return waitOf[node] < longer })
+}
+
 // hasNoPeerData reports whether nearly all that was received came from the origin. Peers may still have sent an index.
 func hasNoPeerData(b Sources) bool { return b.Peer < b.Origin/10 }
 
@@ -232,7 +246,8 @@ func (e explainer) reads() []Delay {
 		d.Remedy = "ask the administrator to check the network links and the load of the job's nodes, and of others that had the image"
 	default:
 		d.Remedy = slowSourceRemedy(originOf(r.Image))
-		if link, found := e.linkBesideOrigin(e.hostsDuringReads(), d.Seconds, func(h Host) float64 { return h.ReadWait }); found {
+		if nodes := e.linksThatProlongedReads(); len(nodes) > 0 {
+			link := e.slowLinkDelay(nodes...)
 			d.Cause, d.Remedy = d.Cause+e.outage()+", and "+link.Cause, link.Remedy+"; "+d.Remedy
 		} else {
 			d.Cause += e.aboutOrigin()
