@@ -104,7 +104,7 @@ func (r *Request) routeNotes(images []costmodel.Image) (notes []string) {
 	}
 	for _, ref := range r.Refs {
 		if hosts := r.HostsOf(ref); hosts < r.Hosts {
-			add(fmt.Sprintf("%s is needed on %d of the %d nodes. The others are assumed to wait; a report counts that only for a Slurm batch script's own commands.", ref, hosts, r.Hosts))
+			add(fmt.Sprintf("%s is needed on %d of the %d nodes. The others are assumed to wait, which 'muster report' may not count.", ref, hosts, r.Hosts))
 			if len(r.Refs) > 1 {
 				add("The images are assumed to be pulled one after another. If no node needs several, the wait is only that of the slowest.")
 			}

@@ -24,6 +24,7 @@ func (r *scriptReader) enroot(at place, args []string) {
 	case "create":
 		s := r.trace(r.file(at, name))
 		s.whole = true
+		r.assumeItRuns(at, "creation of the container")
 		r.containers[cmp.Or(o["n"], o["name"], strings.TrimSuffix(path.Base(name), ".sqsh"))] = s
 		r.useIfAlone(at, "enroot", s)
 	case "start":

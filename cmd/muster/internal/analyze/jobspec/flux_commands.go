@@ -141,8 +141,14 @@ func fluxExec(at place, args []string) (place, []string) {
 func fluxPlace(at place, verb string, f fluxOptions) place {
 	instanceNodes := at.nodes
 	at.assumption = ""
-	if n, err := strconv.Atoi(cmp.Or(f.named["ntasks"], f.named["cores"])); err == nil && n > 0 && !f.has("nodes", unknownOption) {
+	tasks := cmp.Or(f.named["ntasks"], f.named["cores"])
+	if verb != "batch" && verb != "alloc" { // a job inherits no size from its instance
+		tasks = cmp.Or(tasks, "1")
+	}
+	if n, err := strconv.Atoi(tasks); err == nil && n > 0 && !f.has("nodes", unknownOption) {
 		at.nodes = min(at.nodes, n)
+	} else if !f.has("nodes") && tasks != "" {
+		at.assumption = "the number of tasks is only known when the script runs; all nodes are assumed"
 	}
 	waits := verb == "run" || verb == "alloc" && !f.has("bg") || verb == "submit" && f.has("wait", "watch") && !f.has("cc")
 	if waits && !at.background {

@@ -19,14 +19,14 @@ var fluxExamples = []struct{ text, want string }{
 	{fluxEight + "#flux: --conf='''\nx", "line 3: a quote"},
 	{fluxEight + "#flux: -x \\\n#flux: -N2", "line 3: a backslash"},
 	{fluxEight + "#flux: -o muster.image=$I", "does not expand"},
-	{fluxEight + "#flux: --cwd=/w\nflux run --cwd sub muster run ./a x\nmuster run b.sif", "8 0 [{/w/sub/a 0} {/w/b.sif 1}]"},
+	{fluxEight + "#flux: --cwd=/w\nflux run -N8 --cwd sub muster run ./a x\nmuster run b.sif", "8 0 [{/w/sub/a 0} {/w/b.sif 1}]"},
 	{eight + "cat >job <<X\n#flux: -N$N\nX\nsrun muster run a", "8 0 [{a 0}]"},
 
 	{fluxEight + "flux run -N2 -x muster -q run --entry -te A=b --bind /x a muster run b", "8 0 [{a 2}]"},
 	{fluxEight + "id=$(flux -v submit -N2 --wait apptainer exec docker://a x)", "8 0 [{a 2}]"},
 	{fluxEight + "flux mini run -n3 -o muster.image=a -S muster.image=b --env muster.image=c x", "8 0 [{a 3}]"},
-	{fluxEight + "flux run -o muster.mount=m:/m -o muster.mount=n:/n -o 'muster.image=\"a\"' x", "8 0 [{a 0} {n 0}]"},
-	{fluxEight + `I=a; flux run -o muster.mount=m:/m -o "muster={\"image\": \"$I\"}" x`, "8 0 [{a 0}]"},
+	{fluxEight + "flux run -N8 -o muster.mount=m:/m -o muster.mount=n:/n -o 'muster.image=\"a\"' x", "8 0 [{a 0} {n 0}]"},
+	{fluxEight + `I=a; flux run -N8 -o muster.mount=m:/m -o "muster={\"image\": \"$I\"}" x`, "8 0 [{a 0}]"},
 	{fluxEight + "flux run -o ^muster=options.json x", "line 3: the image"},
 	{fluxEight + "flux run --dry-run -o muster.image=a x\nflux run -S user.muster.image=a x", "names no container image"},
 
@@ -40,7 +40,7 @@ var fluxExamples = []struct{ text, want string }{
 	{fluxEight + "flux bulksubmit -o muster.image={} x :::: images", "line 3: the image"},
 
 	{fluxEight + "flux batch -N4 -o muster.image=a --wrap 'flux run muster run a; flux run -N2 muster run b'", "8 0 [{a 4} {b 2}]"},
-	{fluxEight + "flux alloc -N4 flux run -o muster.image=a x\nflux -p batch -o muster.image=b next.sh", "8 0 [{a 4}]"},
+	{fluxEight + "flux alloc -N4 flux run -n8 -o muster.image=a x\nflux -p batch -o muster.image=b next.sh", "8 0 [{a 4}]"},
 	{fluxEight + "flux batch -N4 --wrap 'flux submit --cc=1-9 -N1 muster run a'", "8 0 [{a 4}]"},
 	{fluxEight + "flux batch -N4 --wrap 'flux submit -N1 muster run a; flux submit -N2 muster run a'", "8 0 [{a 3}]"},
 	{bash + "cat >job <<X\n#flux: -N$N\nX\nsrun --image=a x", "0 0 [{a 0}]"},

@@ -25,7 +25,7 @@ var examples = []struct{ text, want string }{
 	{bash + ": \"${I:=a:1}\"\ndeclare -a A=(\n--container-image $I\n)\ntime srun $MORE \"${A[@]}\" x", "0 0 [{a:1 0}]"},
 	{bash + "#SBATCH -N8\nsrun -N1 --image=a x\nsrun --image=none x\nsrun apptainer exec --nv docker://b x", "8 0 [{b 0} {a 1}]"},
 	{eight + "#SBATCH --image=a --image-mount=/m:/model\nsrun -N2 --image-mount ./n:/n,b:1:/b --image-mount=$1:/c x", "8 0 [{/m 0} {a 0} {./n 2} {b:1 2}]"},
-	{bash + "#flux: -N4 -t 2h\nflux run -o muster.image=a x", "4 7200 [{a 0}]"},
+	{bash + "#flux: -N4 -t 2h\nflux run -N4 -o muster.image=a x", "4 7200 [{a 0}]"},
 	{bash + "cat <<X\nsrun --image=a x\nX\necho srun --image=b x", "names no container image"},
 	{bash + "srun --image=$1 x", "line 2: the image"},
 	{bash + "I=a\nif x; then I=b; fi\nsrun --image=$I x", "line 4: the image"},

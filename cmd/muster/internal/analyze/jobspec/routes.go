@@ -113,6 +113,13 @@ func (r *scriptReader) convert(at place, ref, file string) {
 	r.written[path.Base(file)] = s
 }
 
+// assumeItRuns notes a step of an image's preparation that the script may skip.
+func (r *scriptReader) assumeItRuns(at place, step string) {
+	if at.conditional {
+		r.job.note(fmt.Sprintf("Line %d: the %s is assumed to happen.", at.line, step))
+	}
+}
+
 // copy follows an image file through cp, mv, ln, rsync or sbcast. It ignores other files.
 func (r *scriptReader) copy(at place, program string, args []string) {
 	files := copyOperands(program, args)
@@ -130,8 +137,12 @@ func (r *scriptReader) copy(at place, program string, args []string) {
 		if copied := r.file(at, to); s.route == SharedFile && !r.exists(s.ref) && r.exists(copied) {
 			s.ref = copied
 		}
+		copiesData := program != "ln" && program != "mv"
+		if copiesData {
+			r.assumeItRuns(at, "copy")
+		}
 		switch {
-		case program == "ln" || program == "mv":
+		case !copiesData:
 		case program == "sbcast":
 			s.whole = true
 			r.job.note("sbcast is priced as if each node read the file. It reads the file once and forwards it, so muster may save much less.")

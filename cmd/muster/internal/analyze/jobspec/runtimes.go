@@ -81,6 +81,7 @@ func (r *scriptReader) engine(at place, program string, args []string) {
 		}
 		if args[0] == "pull" && s.route == Prepared {
 			r.migrated[s.ref] = true
+			r.assumeItRuns(at, "pull")
 		}
 	}
 	if s.route == Prepared && r.migrated[s.ref] {

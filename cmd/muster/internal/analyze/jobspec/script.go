@@ -67,7 +67,7 @@ func parseScript(text string, how reading) (*Job, error) {
 		counted = counted && nodes > 0
 		j.addComponent(nodes, o)
 		j.TimeLimit = max(j.TimeLimit, limit.Seconds())
-		if strings.ContainsAny(o["nodes"], "-,") {
+		if lower, upper, _ := strings.Cut(o["nodes"], "-"); strings.ContainsAny(o["nodes"], "-,") && lower != upper {
 			j.note("The node count is a range; its lower end is used.")
 		}
 		if o["array"] != "" {
