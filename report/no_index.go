@@ -36,16 +36,16 @@ func (e explainer) withoutIndex(image string, seconds float64) Delay {
 			"later jobs get the index if index.location is set; otherwise %s", shellWord(image), e.by.prestage(image)),
 	}
 	limit, found := e.bottleneck(seconds)
-	hasLookupFailed := slices.ContainsFunc(e.indexers(), func(v *visit) bool { return strings.Contains(v.State.Fallback, failedLookup) })
+	isTooLong := !found && e.outlastsItsWork(seconds)
 	switch {
-	case !found && !hasLookupFailed && e.outlastsItsWork(seconds):
-		return e.unexplained("while node %s waited for layers without an index, for much longer than their download took")
-	case slices.ContainsFunc(e.indexers(), func(v *visit) bool { return measured(v.Record).NoSeekPoints }):
+	case !isTooLong && slices.ContainsFunc(e.indexers(), func(v *visit) bool { return measured(v.Record).NoSeekPoints }):
 		d.Cause = "the image's compression has no seek points for a layer index" + effect
 		d.Remedy = "push the image with gzip or zstd:chunked layers and run 'muster index push' for it, or " + e.by.prestage(image)
-	case hasLookupFailed:
+	case slices.ContainsFunc(e.indexers(), func(v *visit) bool { return strings.Contains(v.State.Fallback, failedLookup) }):
 		d.Cause = "the lookup of the image's layer index failed" + effect
 		d.Remedy = "see the note on that lookup, or " + e.by.prestage(image)
+	case isTooLong:
+		return e.unexplained("while node %s waited for layers without an index, for much longer than their download took")
 	}
 	if found {
 		d.Cause += ", and " + limit.Cause

@@ -71,15 +71,19 @@ func (r *scriptReader) countPullsOfTasks(at place, c cmdline.Command) {
 		r.detached[ref] = append(others, at.job)
 		isCached, followsSmallerStep = false, false
 		at.tasks = cmp.Or(at.tasks, 1) * (len(others) + 1)
-		if len(others) > 0 && slices.ContainsFunc(r.detached[ref], func(j *shellJob) bool { return j.mayNotRun }) {
+		switch {
+		case len(others) == 0:
+		case slices.ContainsFunc(r.detached[ref], func(j *shellJob) bool { return j.mayNotRun }):
 			at.tasks = unknownTasks
+		default:
+			r.assumeItRuns(at, "container's start")
 		}
 	}
 	startsInLoop := at.job != nil && at.inLoop
 	switch {
 	case isCached && !r.isOn(c, "disable-cache"):
 	case at.tasks < 0 || startsInLoop:
-		r.job.note("Without muster, each of a node's tasks may pull the image by itself, but only one pull is counted; the real wait can be several times as long.")
+		r.job.note("Without muster, each of a node's tasks may pull the image by itself, but not all of these pulls are counted; the real wait can be several times as long.")
 	case followsSmallerStep && at.tasks <= 1: // only the step on most nodes is priced
 		r.job.image(ref).PullsPerNode = 0
 	case followsSmallerStep:

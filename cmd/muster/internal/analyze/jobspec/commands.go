@@ -103,7 +103,8 @@ func (r *scriptReader) command(at place, c command) {
 func (r *scriptReader) followPause(at place, program string) {
 	switch {
 	case program == "wait":
-		if at.conditional && len(r.detached) > 0 {
+		mayBeSkipped := at.conditional || at.inLoop
+		if mayBeSkipped && len(r.detached) > 0 {
 			r.job.note(fmt.Sprintf("Line %d: the script is assumed to wait here each time, so later containers do not start beside earlier ones.", at.line))
 		}
 		clear(r.inBackground)
@@ -304,7 +305,7 @@ func (r *scriptReader) nested(at place, text string) {
 	outer := r.shell
 	r.shell = outer.child()
 	defer func() { r.shell = outer }()
-	if at.launched && at.job == nil { // the shell may be on another node
+	if at.launched && at.job == nil && !r.job.hasOneNode() { // the shell may be on another node
 		defer func(jobs map[string][]*shellJob) { r.detached = jobs }(r.detached)
 		r.detached = map[string][]*shellJob{}
 	}

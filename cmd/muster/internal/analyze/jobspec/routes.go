@@ -113,7 +113,7 @@ func (r *scriptReader) convert(at place, ref, file string) {
 	r.written[path.Base(file)] = s
 }
 
-// assumeItRuns notes a step of an image's preparation that the script may skip.
+// assumeItRuns notes a step that the script may skip.
 func (r *scriptReader) assumeItRuns(at place, step string) {
 	if at.conditional {
 		r.job.note(fmt.Sprintf("Line %d: the %s is assumed to happen.", at.line, step))
