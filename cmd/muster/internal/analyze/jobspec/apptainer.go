@@ -79,11 +79,14 @@ func (r *scriptReader) countPullsOfTasks(at place, c cmdline.Command) {
 			r.assumeItRuns(at, "container's start")
 		}
 	}
+	if !isCached || r.coldSteps[ref] > 0 {
+		r.addColdStep(at, ref)
+	}
 	startsInLoop := at.job != nil && at.inLoop
 	switch {
 	case isCached && !r.isOn(c, "disable-cache"):
 	case at.tasks < 0 || startsInLoop:
-		r.job.note("Without muster, each of a node's tasks may pull the image by itself, but not all of these pulls are counted; the real wait can be several times as long.")
+		r.job.note(uncountedPulls)
 	case followsSmallerStep && at.tasks <= 1: // only the step on most nodes is priced
 		r.job.image(ref).PullsPerNode = 0
 	case followsSmallerStep:
@@ -91,6 +94,23 @@ func (r *scriptReader) countPullsOfTasks(at place, c cmdline.Command) {
 	case at.tasks > 1:
 		image := r.job.image(ref)
 		image.PullsPerNode = max(image.PullsPerNode, at.tasks)
+	}
+}
+
+const uncountedPulls = "Without muster, each of a node's tasks may pull the image by itself, but not all of these pulls are counted; " +
+	"the real wait can be several times as long."
+
+// addColdStep notes if the steps that start an uncached image side by side need more nodes than the job has. Whether they then share
+// nodes or wait for each other depends on their resources.
+func (r *scriptReader) addColdStep(at place, ref string) {
+	step := at.submission
+	if step == nil || step.isAwaited || step.nodes[ref] > 0 {
+		return
+	}
+	jobNodes := cmp.Or(r.job.Nodes, r.job.guessedNodes, 1)
+	r.coldSteps[ref] += min(at.running(), jobNodes) * step.copies
+	if r.coldSteps[ref] > jobNodes || at.inLoop {
+		r.job.note(uncountedPulls)
 	}
 }
 

@@ -38,6 +38,7 @@ type scriptReader struct {
 	written      map[string]source      // the files that the script pulls, builds or copies, by fileKey; pulled ones also by base name
 	containers   map[string]source      // enroot's containers, by name
 	detached     map[string][]*shellJob // by image, the background jobs that have started it since the last wait
+	coldSteps    map[string]int         // by image, the nodes of the steps since then that may have missed Apptainer's cache
 	cached       map[string]bool        // the images that one node has pulled into Apptainer's cache
 	migrated     map[string]bool        // likewise, into the shared storage of another runtime
 	searched     map[string]bool        // the words that have been looked up as scripts, with their directories
@@ -57,7 +58,7 @@ func newScriptReader(j *Job, components []options) *scriptReader {
 	}
 	return &scriptReader{
 		job: j, shell: sh, components: components, inBackground: map[string]int{}, inGroups: map[groupUse]int{},
-		detached: map[string][]*shellJob{}, migrated: map[string]bool{},
+		detached: map[string][]*shellJob{}, coldSteps: map[string]int{}, migrated: map[string]bool{},
 		written: map[string]source{}, containers: map[string]source{}, cached: map[string]bool{}, selections: map[string]bool{},
 		searched: map[string]bool{},
 	}
@@ -104,11 +105,12 @@ func (r *scriptReader) followPause(at place, program string) {
 	switch {
 	case program == "wait":
 		mayBeSkipped := at.conditional || at.inLoop
-		if mayBeSkipped && len(r.detached) > 0 {
+		if mayBeSkipped && len(r.detached)+len(r.coldSteps) > 0 {
 			r.job.note(fmt.Sprintf("Line %d: the script is assumed to wait here each time, so later containers do not start beside earlier ones.", at.line))
 		}
 		clear(r.inBackground)
 		clear(r.detached)
+		clear(r.coldSteps)
 	case program == "sleep" && !at.background: // as in a loop that limits the number of jobs
 		for _, jobs := range r.detached {
 			jobs[len(jobs)-1].mayNotRun = true

@@ -36,6 +36,7 @@ func parseFluxCommand(args []string) (c fluxCommand, submits bool) {
 // A submission is a job that runs while the script continues. Its nodes are therefore counted in addition to those of other jobs.
 type submission struct {
 	avoidsEarlier bool // It excludes nodes, which are taken to be those of earlier steps.
+	isAwaited     bool // It only selects other nodes, and the script waits for it.
 
 	copies int
 	nodes  map[string]int // the number of nodes counted so far for each image

@@ -189,7 +189,7 @@ func (r *scriptReader) step(at place, o options) place {
 	if !at.background && !selectsOtherNodes {
 		return at
 	}
-	at.submission = &submission{copies: 1, nodes: map[string]int{}, outer: at.submission, outerNodes: jobNodes}
+	at.submission = &submission{copies: 1, nodes: map[string]int{}, outer: at.submission, outerNodes: jobNodes, isAwaited: !at.background}
 	at.submission.avoidsEarlier = !at.background && o["relative"] != "0"
 	switch {
 	case cmp.Or(nodes, at.nodes) >= r.job.Nodes:

@@ -60,7 +60,12 @@ func shifterSource(image string) source {
 // shifter counts the image of a shifter command, which is by default that of the job.
 func (r *scriptReader) shifter(at place, args []string) {
 	o, _ := shifterSyntax.parse(args)
-	r.useIfAlone(at, "shifter", shifterSource(cmp.Or(o["image"], o["i"], r.components[0]["image"])))
+	ofJob := r.components[0]["image"]
+	image := cmp.Or(o["image"], o["i"], ofJob)
+	if ofJob != "" && image == ofJob && at.running() < r.job.Nodes {
+		r.job.note("Shifter is assumed to set up the job's image on all nodes, although a command uses fewer.")
+	}
+	r.useIfAlone(at, "shifter", shifterSource(image))
 }
 
 // engine counts the image of a command such as "docker run".
