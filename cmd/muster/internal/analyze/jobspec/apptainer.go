@@ -103,13 +103,17 @@ const uncountedPulls = "Without muster, each of a node's tasks may pull the imag
 // addColdStep notes if the steps that start an uncached image side by side need more nodes than the job has. Whether they then share
 // nodes or wait for each other depends on their resources.
 func (r *scriptReader) addColdStep(at place, ref string) {
-	step := at.submission
-	if step == nil || step.isAwaited || step.nodes[ref] > 0 {
-		return
-	}
 	jobNodes := cmp.Or(r.job.Nodes, r.job.guessedNodes, 1)
-	r.coldSteps[ref] += min(at.running(), jobNodes) * step.copies
-	if r.coldSteps[ref] > jobNodes || at.inLoop {
+	nodes := min(at.running(), jobNodes)
+	var mayShareNodes bool
+	switch step := at.submission; {
+	case step == nil || step.isAwaited:
+		mayShareNodes = r.coldSteps[ref]+nodes > jobNodes
+	case step.nodes[ref] == 0: // its first container
+		r.coldSteps[ref] += nodes * step.copies
+		mayShareNodes = r.coldSteps[ref] > jobNodes || at.inLoop
+	}
+	if mayShareNodes {
 		r.job.note(uncountedPulls)
 	}
 }

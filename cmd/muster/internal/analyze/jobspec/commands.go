@@ -109,8 +109,15 @@ func (r *scriptReader) followPause(at place, program string) {
 			r.job.note(fmt.Sprintf("Line %d: the script is assumed to wait here each time, so later containers do not start beside earlier ones.", at.line))
 		}
 		clear(r.inBackground)
-		clear(r.detached)
-		clear(r.coldSteps)
+		for ref, jobs := range r.detached {
+			r.detached[ref] = slices.DeleteFunc(jobs, func(j *shellJob) bool { return j.owner == r.shell })
+			if len(r.detached[ref]) == 0 {
+				delete(r.detached, ref)
+			}
+		}
+		if !at.launched && !at.background {
+			clear(r.coldSteps)
+		}
 	case program == "sleep" && !at.background: // as in a loop that limits the number of jobs
 		for _, jobs := range r.detached {
 			jobs[len(jobs)-1].mayNotRun = true

@@ -67,7 +67,7 @@ func (at place) within(f flow) place {
 func (r *scriptReader) behind(at place, program string, args []string) place {
 	isParallelXargs := program == "xargs" && slices.ContainsFunc(args, maxProcs.MatchString)
 	if program == "parallel" || isParallelXargs {
-		at.inLoop, at.background, at.job = true, true, new(shellJob)
+		at.inLoop, at.background, at.job = true, true, &shellJob{owner: r.shell}
 	}
 	if slices.Contains(workerLaunchers, program) {
 		at.tasks = unknownTasks

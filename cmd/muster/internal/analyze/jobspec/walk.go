@@ -39,7 +39,8 @@ type flow struct {
 
 // A shellJob is one execution of a command in the background. Its own commands run in turn.
 type shellJob struct {
-	mayNotRun bool // It is started under a condition, or the script has paused since, so it may not run beside later jobs.
+	owner     *shell // Only this shell can wait for it.
+	mayNotRun bool   // It is started under a condition, or the script has paused since, so it may not run beside later jobs.
 }
 
 // A walker visits a script's commands in the order in which they would run. It takes every branch.
@@ -111,7 +112,7 @@ func (w walker) walk(node syntax.Node, f flow) {
 		f.background = f.background || n.Background
 		f.redirected = f.redirected || slices.ContainsFunc(n.Redirs, writesFile)
 		if n.Background {
-			f.job = &shellJob{mayNotRun: f.conditional}
+			f.job = &shellJob{owner: w.shell, mayNotRun: f.conditional}
 			defer w.enterSubshell()()
 		}
 	case *syntax.IfClause, *syntax.CaseClause:
