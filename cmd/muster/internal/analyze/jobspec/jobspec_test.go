@@ -55,6 +55,7 @@ spec:
 	{eight + "apptainer exec library://a x", "line 3: muster cannot read"},
 	{`{apiVersion: kubeflow.org/v1, kind: PyTorchJob, spec: {runPolicy: {activeDeadlineSeconds: 60}, pytorchReplicaSpecs: {
 		Master: {` + podOf + `a]}}}, Worker: {replicas: 63, ` + podOf + `a]}}}}}}`, "64 60 [{a 0}]"},
+	{`{apiVersion: kubeflow.org/v1alpha1, kind: MPIJob, spec: {gpus: 8, template: {spec: {containers: [{image: a}]}}}}`, "the job has no replica specs"},
 	{`{apiVersion: kubeflow.org/v2beta1, kind: MPIJob, spec: {slotsPerWorker: 8, mpiReplicaSpecs: {
 		Launcher: {` + podOf + `a]}}}, Worker: {replicas: 4, ` + podOf + `b]}}}}}}`, "5 0 [{b 4} {a 1}]"},
 	{"{apiVersion: trainer.kubeflow.org/v1alpha1, kind: TrainJob, spec: {trainer: {image: a, numNodes: 4}}}", "4 0 [{a 0}]"},

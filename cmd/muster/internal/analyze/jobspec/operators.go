@@ -51,6 +51,9 @@ func (t *trainingJob) UnmarshalYAML(n *yaml.Node) error {
 }
 
 func (t *trainingJob) addTo(j *Job) {
+	if len(t.sets) == 0 {
+		j.unresolved = errors.New("the job has no replica specs, and early API versions without them are not read; name the image on the command line")
+	}
 	for _, s := range t.sets {
 		p := s.Template.Spec
 		p.Deadline = cmp.Or(t.deadline, p.Deadline)

@@ -283,7 +283,8 @@ func (o options) guessNodes() (nodes int, reason string) {
 	if tasksErr != nil || cpusErr != nil {
 		return 0, ""
 	}
-	return int(min(tasks, (tasks*cpus+assumedCPUs-1)/assumedCPUs)), "for its tasks on nodes with " + strconv.Itoa(assumedCPUs) + " CPUs"
+	perNode := max(1, assumedCPUs/max(1, cpus)) // a task cannot span nodes
+	return int((tasks + perNode - 1) / perNode), "for its tasks on nodes with " + strconv.Itoa(assumedCPUs) + " CPUs"
 }
 
 // gpuCount reads [TYPE:]COUNT. It returns 0 for anything else.

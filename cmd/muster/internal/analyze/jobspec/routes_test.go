@@ -266,7 +266,7 @@ func TestTasksOfAFluxInstanceWithoutDirectives(t *testing.T) {
 }
 
 func TestAssumeNodes(t *testing.T) {
-	for directive, want := range map[string]int{"-t 5": 1, "-n 4": 1, "-n 32 -c 8": 4, "-n 2 -c 128": 2} {
+	for directive, want := range map[string]int{"-t 5": 1, "-n 4": 1, "-n 32 -c 8": 4, "-n 2 -c 128": 2, "-n 3 -c 40": 3, "-n 102 -c 10": 17} {
 		j, err := parse(bash+"#SBATCH "+directive+"\nsrun --image=a x", onlyPWD)
 		if err != nil {
 			t.Fatal(err)
