@@ -242,6 +242,11 @@ func (e explainer) waitedForOrigin(seconds float64, hosts []Host, waitOf func(*v
 	if len(byNode) == 0 {
 		return false
 	}
-	waits := slices.Sorted(maps.Values(byNode))
-	return slices.Max(waits) >= max(enough*seconds, onLink) && waits[(len(waits)-1)/2] >= noticeable*seconds
+	longest := slices.Max(slices.Collect(maps.Values(byNode)))
+	return longest >= max(enough*seconds, onLink) && medianWait(byNode) >= noticeable*seconds
+}
+
+// medianWait returns the wait of the median node, or the shorter one if there are two. byNode must not be empty.
+func medianWait(byNode map[string]float64) float64 {
+	return slices.Sorted(maps.Values(byNode))[(len(byNode)-1)/2]
 }

@@ -3,7 +3,6 @@ package report
 import (
 	"cmp"
 	"fmt"
-	"maps"
 	"slices"
 	"strings"
 	"time"
@@ -132,8 +131,7 @@ func (e explainer) linksThatProlongedReads() []string {
 	for _, h := range e.r.Hosts {
 		waitOf[h.Host] = h.ReadWait
 	}
-	waits := slices.Sorted(maps.Values(waitOf))
-	longer := waits[(len(waits)-1)/2] + noticeable*e.r.Reads.Seconds
+	longer := medianWait(waitOf) + noticeable*e.r.Reads.Seconds
 	nodes := linksBesideOrigin(e.hostsDuringReads(), e.r.Reads.Seconds, func(h Host) float64 { return h.ReadWait })
 	return slices.DeleteFunc(nodes, func(node string) bool { return waitOf[node] < longer })
 }

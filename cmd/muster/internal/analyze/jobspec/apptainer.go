@@ -60,7 +60,7 @@ func (r *scriptReader) countPullsOfTasks(at place, c cmdline.Command) {
 	isPulledBefore := isKnown && r.job.image(ref).Nodes >= min(at.running(), cmp.Or(r.job.Nodes, maxNodes))
 	isInSharedCache := r.cached[ref] && !r.hasLocalCache()
 	isCached := isInSharedCache || isPulledBefore
-	followsSmallerStep := isKnown && !isCached && at.submission == nil && at.piped == nil && !at.hasEarlierPart
+	followsSmallerStep := isKnown && !isCached && at.startsInTurn()
 	if followsSmallerStep && !r.hasLocalCache() {
 		r.job.note(fmt.Sprintf("Line %d is priced as a pull on each node; with a shared cache, it finds the image of an earlier step instead.", at.line))
 	}
@@ -140,7 +140,7 @@ func (r *scriptReader) apptainerStart(at place, c cmdline.Command) {
 		r.use(at, s)
 		return
 	}
-	isAlone := at.submission == nil && at.piped == nil && !at.hasEarlierPart && !at.hasLaterPart
+	isAlone := at.startsInTurn() && !at.hasLaterPart
 	switch {
 	case s.route != EachNodePulls || s.ref == "":
 	case isUnknown(s.ref) && isUnknown(arg):

@@ -48,6 +48,11 @@ func (at place) running() int {
 	return 1
 }
 
+// startsInTurn reports whether the command is not in a submission, a pipeline of steps, or a later part of 'srun A : B'.
+func (at place) startsInTurn() bool {
+	return at.submission == nil && at.piped == nil && !at.hasEarlierPart
+}
+
 // within returns the place of a command that the control flow f reaches from at.
 func (at place) within(f flow) place {
 	at.inLoop = at.inLoop || f.inLoop
