@@ -57,7 +57,7 @@ func (r *scriptReader) countPullsOfTasks(at place, c cmdline.Command) {
 	}
 	ref := r.apptainerImage(at, arg)
 	isKnown := slices.ContainsFunc(r.job.Images, func(i Image) bool { return i.Ref == ref })
-	isPulledBefore := isKnown && r.job.image(ref).Nodes >= min(at.running(), cmp.Or(r.job.Nodes, maxNodes))
+	isPulledBefore := isKnown && r.job.image(ref).Nodes >= min(at.parts.earlier(ref)+at.running(), cmp.Or(r.job.Nodes, maxNodes))
 	isInSharedCache := r.cached[ref] && !r.hasLocalCache()
 	isCached := isInSharedCache || isPulledBefore
 	followsSmallerStep := isKnown && !isCached && at.startsInTurn()

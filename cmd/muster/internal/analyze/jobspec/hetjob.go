@@ -77,6 +77,9 @@ type partNodes struct {
 	all, current map[string]int
 }
 
+// earlier returns the nodes of the earlier parts that need an image.
+func (p partNodes) earlier(ref string) int { return p.all[ref] - p.current[ref] }
+
 // add records that some nodes of the current part need an image, and returns the nodes of all parts that do.
 func (p partNodes) add(ref string, nodes int) int {
 	if p.all == nil {
