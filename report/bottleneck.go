@@ -62,10 +62,13 @@ func linksBesideOrigin(hosts []Host, seconds float64, waitOf func(Host) float64)
 
 // aboutOrigin continues a sentence that blames the image's origin with its outage, or with what else could have caused the wait.
 func (e explainer) aboutOrigin() string {
+	// Only data from peers shows that a node's link is fast, and only for the node that received it.
+	fetchers := slices.DeleteFunc(slices.Clone(e.r.Hosts), func(h Host) bool { return h.Bytes.Origin == 0 })
+	areFetchersUntested := len(fetchers) > 0 && !slices.ContainsFunc(fetchers, func(h Host) bool { return !hasNoPeerData(h.Bytes) })
 	switch outage := e.outage(); {
 	case outage != "":
 		return outage
-	case len(e.run) == 1 || e.r.Bytes.Peer == 0 || hasNoPeerData(e.r.Bytes): // no rate between nodes shows that their links are fast
+	case len(e.run) == 1 || e.r.Bytes.Peer == 0 || hasNoPeerData(e.r.Bytes) || areFetchersUntested:
 		return ", unless a node's link was slow"
 	}
 	if node := e.lastAtOrigin(); node != "" {

@@ -271,3 +271,20 @@ func TestLinkIsNamedBesideTheRegistryOnlyIfItsReadsWaitedLonger(t *testing.T) {
 		}
 	}
 }
+
+// The bytes are those of a real job. The second node's link carried 32 Mbit/s inbound, and the registry was fast.
+func TestSoleFetcherWithoutPeerDataLeavesItsLinkInDoubt(t *testing.T) {
+	stage, hosts := stageOf(2)
+	for i := range hosts {
+		r := &hosts[i].Records[0]
+		r.State.Took, r.State.Phases, r.State.Bytes = second/5, nil, control.Sources{Peer: 98e6}
+		r.Waits = control.Waits{Reads: 20 * second, Origin: 20 * second, Work: control.Work{Peer: second / 10, Paced: 82e6}}
+		if i == 1 {
+			r.State.Bytes, r.Waits.Work = control.Sources{Origin: 82e6}, control.Work{Origin: 20 * second}
+		}
+	}
+	r, err := report.Of(stage, hosts, 0)
+	if err != nil || !strings.HasSuffix(r.Delays[0].Cause, "registry, unless a node's link was slow") {
+		t.Errorf("%v, %+v", err, r.Delays)
+	}
+}
