@@ -27,7 +27,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 30
     container: &debian
-      image: golang:1.26-bookworm
+      image: golang:1.27-bookworm
       # Tests mount overlays on these directories, which the container's own overlay does not allow.
       options: --privileged --cgroupns=host --init --volume /tmp --volume /var/tmp
       env:

@@ -81,7 +81,7 @@ func TestGate(t *testing.T) {
 		t.Skip("needs root")
 	}
 	dir := t.TempDir()
-	files := map[string]string{"go.mod": "module sample\n\ngo 1.26\n", "sample_test.go": sample, "of-the-user/.config/go/telemetry/mode": "off"}
+	files := map[string]string{"go.mod": "module sample\n\ngo 1.27\n", "sample_test.go": sample, "of-the-user/.config/go/telemetry/mode": "off"}
 	for name, text := range files {
 		file := filepath.Join(dir, name)
 		if err := errors.Join(os.MkdirAll(filepath.Dir(file), 0o755), os.WriteFile(file, []byte(text), 0o644)); err != nil {
