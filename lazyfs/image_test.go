@@ -62,6 +62,9 @@ type image struct {
 
 const testSpan = 256 << 10
 
+// testBlock is the distance between seek points in a large file. Go's encoder would put all uniform data into one deflate block.
+const testBlock = 64 << 10
+
 // build makes an image; span is the span size of its ztocs.
 func build(t testing.TB, span int64, compress bool, layers ...[]member) *image {
 	t.Helper()
@@ -81,8 +84,14 @@ func build(t testing.TB, span int64, compress bool, layers ...[]member) *image {
 			if err := tw.WriteHeader(&h); err != nil {
 				t.Fatal(err)
 			}
-			if _, err := tw.Write(m.body); err != nil {
-				t.Fatal(err)
+			for piece := range slices.Chunk(m.body, testBlock) {
+				_, err := tw.Write(piece)
+				if err == nil && compress && len(piece) == testBlock {
+					err = zw.Flush()
+				}
+				if err != nil {
+					t.Fatal(err)
+				}
 			}
 			if h.Typeflag == 0 || h.Typeflag == tar.TypeReg {
 				img.files[h.Name] = m.body

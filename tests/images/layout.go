@@ -323,7 +323,7 @@ func StreamedLayer(dir string, write func(archive io.Writer) error) (Blob, error
 	if err != nil {
 		return Blob{}, err
 	}
-	l.z = fastgzip.NewWriter(l.blob()) // Go's own encoder takes minutes for each gigabyte
+	l.z = fastgzip.NewWriter(l.blob())
 	l.toInner = io.MultiWriter(l.inner, l.z)
 	writeErr := write(l)
 	b, err := l.finish()

@@ -99,7 +99,7 @@ func hasStep(s *syntax.Stmt) bool {
 }
 
 func writesFile(r *syntax.Redirect) bool {
-	return slices.Contains([]syntax.RedirOperator{syntax.RdrOut, syntax.AppOut, syntax.ClbOut, syntax.RdrAll, syntax.AppAll}, r.Op)
+	return slices.Contains([]syntax.RedirOperator{syntax.RdrOut, syntax.AppOut, syntax.RdrClob, syntax.RdrAll, syntax.AppAll}, r.Op)
 }
 
 func (w walker) walk(node syntax.Node, f flow) {
