@@ -201,6 +201,7 @@ func (b *peerBody) receive() error {
 			b.ready = e.Data
 		case e.Kind == peer.Bytes && b.promised:
 			b.early[e.Range.Start], last = bytes.Clone(e.Data), time.Now()
+		case e.Kind == peer.Missing && !b.promised && e.Ranges[0].Start > b.left.Start: // the bytes before the gap follow
 		default:
 			return cmp.Or(e.Err, peer.ErrNotHere)
 		}
