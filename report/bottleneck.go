@@ -71,7 +71,8 @@ func (e explainer) aboutOrigin() string {
 	case len(e.run) == 1 || e.r.Bytes.Peer == 0 || hasNoPeerData(e.r.Bytes) || areFetchersUntested:
 		return ", unless a node's link was slow"
 	}
-	if node := e.lastAtOrigin(); node != "" {
+	abandoned, _ := abandonedPeer(e.r.Hosts)
+	if node := cmp.Or(abandoned, e.lastAtOrigin()); node != "" {
 		return ", unless the link of node " + node + " was slow"
 	}
 	return ""

@@ -22,7 +22,7 @@ func TestSlowStartHasCauseAndRemedy(t *testing.T) {
 		{control.Mounted, 0, 1, 9, 10, 10, false, "index", "unexplained", "'muster report job --detail'"},
 		{control.Mounted, 0, 30, 31, 32, 32, false, "resolve", "registry", "mirror"},
 		{control.Mounted, 0, 0, 1, 9, 9, false, "mount", "node0001", "agent.spare"},
-		{control.Mounted, 40, 0, 1, 1, 1, false, "start", "node0001", "what ran on that node"},
+		{control.Mounted, 40, 0, 1, 1, 1, false, "start", "node0001", "what ran on that node before the image was requested, and ask the administrator whether its agent"},
 		{control.Complete, 0, 0, 1, 1, 60, false, "download", "unexplained", "'--ready mounted'"},
 		{control.Mounted, 0, 0, 1, 1, 1, true, "", "", ""},
 	} {

@@ -288,3 +288,20 @@ func TestSoleFetcherWithoutPeerDataLeavesItsLinkInDoubt(t *testing.T) {
 		t.Errorf("%v, %+v", err, r.Delays)
 	}
 }
+
+// The second node's upload is slow, which also delays its own requests to the registry.
+func TestPeerThatTwoNodesHaveLeftIsNamedBesideTheRegistry(t *testing.T) {
+	stage, hosts := stageOf(4)
+	for i := range hosts {
+		r := &hosts[i].Records[0]
+		r.State.Took, r.State.Phases, r.State.Bytes = second/5, nil, control.Sources{Origin: 30e6, Peer: 50e6}
+		r.Waits = control.Waits{Reads: 4 * second, Origin: 3 * second, Work: control.Work{Origin: 3 * second, Peer: second / 10, Paced: 50e6}}
+		if i%2 == 0 {
+			r.State.Late = []control.LatePeer{{Host: "node0001", Why: "too slow, far behind the other sources", Waited: 3 * second}}
+		}
+	}
+	r, err := report.Of(stage, hosts, 0)
+	if err != nil || !strings.HasSuffix(r.Delays[0].Cause, "unless the link of node node0001 was slow") {
+		t.Errorf("%v, %+v", err, r.Delays)
+	}
+}

@@ -57,3 +57,15 @@ func TestSlowSenderOfALongDownloadIsNamed(t *testing.T) {
 		t.Errorf("%q", got)
 	}
 }
+
+// The link of node b slows after its first sources have finished.
+func TestReceiverWithTwoSlowPeersNamesNeither(t *testing.T) {
+	for left, want := range map[string]string{"a": "a", "c": ""} {
+		hosts := []Host{{Host: "a"}, {Host: "b"}, {Host: "c"}}
+		hosts[1].Work.SlowestPeer = control.PeerWork{Host: "a", Waited: 10 * time.Second, Bytes: 2e6, OthersRate: 1.2e6}
+		hosts[1].Late = []control.LatePeer{{Host: left, Why: tooSlow, Waited: 8 * time.Second}}
+		if got := slowSender(hosts, 20); got != want {
+			t.Errorf("after leaving node %s: %q", left, got)
+		}
+	}
+}

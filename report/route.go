@@ -36,6 +36,7 @@ func routeOf(stage control.Record, run []*visit) route {
 // lateStart is the remedy for a node that began later than the others.
 func (by route) lateStart() string {
 	const prolog = "ask the administrator whether it was booting or in another prolog"
+	const before = "check what ran on that node before the image was requested"
 	switch {
 	case by.scheduler == "kubernetes":
 		return "see in its pod's events whether the pod waited for a node"
@@ -43,8 +44,10 @@ func (by route) lateStart() string {
 		return prolog + ", and whether Slurm has PrologFlags=Alloc"
 	case by.scheduler != "" && by.mounted:
 		return prolog
+	case by.scheduler == "" && !by.agentless: // one command may have asked all agents at once
+		return before + ", and ask the administrator whether its agent was running"
 	}
-	return "check what ran on that node before the image was requested"
+	return before
 }
 
 // aboutNode is the remedy for a cause on one node.

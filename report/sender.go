@@ -3,6 +3,8 @@ package report
 import (
 	"slices"
 	"strings"
+
+	"github.com/muster-hpc/muster/agent/control"
 )
 
 // tooSlow is part of the LatePeer.Why of a peer that was slow, and not silent.
@@ -54,7 +56,7 @@ func measuredSender(hosts []Host, seconds float64) (sender string) {
 			otherRate = workOf(h).origins
 		}
 		isOutpaced := faster*rate(peer.Bytes, waited) <= otherRate
-		if !isOutpaced || waited < noticeable*seconds {
+		if !isOutpaced || waited < noticeable*seconds || foundAnotherPeerSlow(h) {
 			continue
 		}
 		if sender != "" && peer.Host != sender {
@@ -75,11 +77,28 @@ func measuredSender(hosts []Host, seconds float64) (sender string) {
 	return sender
 }
 
-// abandonedSender returns the only node that others have left for its slowness. Two must agree, or it could be the receiver's link. They
-// must have used the origin too, and the sender must not have been waiting for that.
-func abandonedSender(hosts []Host, seconds float64) (sender string) {
+// foundAnotherPeerSlow reports whether a node has left a peer other than its slowest for being slow. Its own link may then have slowed
+// after its faster sources had finished.
+func foundAnotherPeerSlow(h Host) bool {
+	return slices.ContainsFunc(h.Late, func(late control.LatePeer) bool {
+		return late.Host != h.Work.SlowestPeer.Host && strings.Contains(late.Why, tooSlow)
+	})
+}
+
+// abandonedSender returns the abandonedPeer if that explains some seconds, and has not been waiting for the origin itself.
+func abandonedSender(hosts []Host, seconds float64) string {
+	sender, longest := abandonedPeer(hosts)
+	awaitedOrigin := slices.ContainsFunc(hosts, func(h Host) bool { return h.Host == sender && h.Work.Origin.Seconds() >= enough*longest })
+	if longest < enough*seconds || awaitedOrigin {
+		return ""
+	}
+	return sender
+}
+
+// abandonedPeer returns the only node that others have left for its slowness, and their longest wait for it. Two must agree, or it could
+// be the receiver's link. They must have used the origin too.
+func abandonedPeer(hosts []Host) (sender string, longest float64) {
 	var witnesses int
-	var longest float64
 	for _, h := range hosts {
 		isWitness := false
 		for _, late := range h.Late {
@@ -87,7 +106,7 @@ func abandonedSender(hosts []Host, seconds float64) (sender string) {
 				continue
 			}
 			if sender != "" && late.Host != sender {
-				return ""
+				return "", 0
 			}
 			sender, longest, isWitness = late.Host, max(longest, late.Waited.Seconds()), h.Bytes.Origin > 0
 		}
@@ -95,11 +114,10 @@ func abandonedSender(hosts []Host, seconds float64) (sender string) {
 			witnesses++
 		}
 	}
-	awaitedOrigin := slices.ContainsFunc(hosts, func(h Host) bool { return h.Host == sender && h.Work.Origin.Seconds() >= enough*longest })
-	if witnesses < 2 || longest < enough*seconds || awaitedOrigin {
-		return ""
+	if witnesses < 2 {
+		return "", 0
 	}
-	return sender
+	return sender, longest
 }
 
 func slowSenderCause(node string) string {
