@@ -107,8 +107,11 @@ const useLocation = onNode + `
 	at 1 index push --to-location $ref
 `
 
+// pigz leaves seek points in the zeros, which Go's encoder would put into one block.
+func pigz(archive []byte) []byte { return images.GzipPigz(archive, false) }
+
 func TestLocationOnEachFileSystem(t *testing.T) {
-	ref, _ := shellAndData(t, "sites-directory", images.MediaLayerGzip, images.Gzip)
+	ref, _ := shellAndData(t, "sites-directory", images.MediaLayerGzip, pigz)
 	onEachFileSystem(t, ref, func(_ *testing.T, s cacheSite, _ *parallelfs.FS) {
 		s.download("LOCATION0=$FS0/indexes LOCATION1=$FS1/indexes\n"+useLocation+
 			"touch $FS1/indexes/*; at 0 index prune --older-than 0s; rmdir $SERVER/indexes", "in the image.*and the startup profile.*: 2\n")
@@ -116,7 +119,7 @@ func TestLocationOnEachFileSystem(t *testing.T) {
 }
 
 func TestLocationInEachRegistry(t *testing.T) {
-	ref, _ := shellAndData(t, "sites-registry", images.MediaLayerGzip, images.Gzip)
+	ref, _ := shellAndData(t, "sites-registry", images.MediaLayerGzip, pigz)
 	for _, p := range registry.Personalities() {
 		t.Run(p.Name, func(t *testing.T) {
 			t.Parallel()
