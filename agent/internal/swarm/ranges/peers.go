@@ -180,12 +180,16 @@ type peerBody struct {
 	stream   *stream          // nil: ready is all
 	promised bool             // wait for gaps, and treat an early end as an error
 	early    map[int64][]byte // frames behind a gap, by offset
+	gap      int64            // the lowest offset ahead that the peer has reported missing, or 0
 
 	drained, closed atomic.Bool
 }
 
 // receive waits for the bytes at left.Start.
 func (b *peerBody) receive() error {
+	if b.gap > 0 && b.left.Start >= b.gap { // the peer may go on waiting for pieces behind the gap
+		return peer.ErrNotHere
+	}
 	b.ready = b.early[b.left.Start]
 	delete(b.early, b.left.Start)
 	for last := time.Now(); len(b.ready) == 0; {
@@ -202,6 +206,7 @@ func (b *peerBody) receive() error {
 		case e.Kind == peer.Bytes && b.promised:
 			b.early[e.Range.Start], last = bytes.Clone(e.Data), time.Now()
 		case e.Kind == peer.Missing && !b.promised && e.Ranges[0].Start > b.left.Start: // the bytes before the gap follow
+			b.gap = min(cmp.Or(b.gap, b.left.End), e.Ranges[0].Start)
 		default:
 			return cmp.Or(e.Err, peer.ErrNotHere)
 		}

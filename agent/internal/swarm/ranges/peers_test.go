@@ -3,6 +3,7 @@ package ranges
 import (
 	"bytes"
 	"errors"
+	"io"
 	"math/rand/v2"
 	"testing"
 	"testing/synctest"
@@ -12,6 +13,7 @@ import (
 	"github.com/muster-hpc/muster/agent/internal/swarm/nodetest"
 	"github.com/muster-hpc/muster/agent/internal/swarm/progress"
 	"github.com/muster-hpc/muster/peer"
+	"github.com/muster-hpc/muster/peer/peertest"
 	"github.com/muster-hpc/muster/ztoc"
 )
 
@@ -71,4 +73,35 @@ func readFromPeers(t *testing.T) {
 	if _, err := c.Blob(t.Context(), ref, ref.Size, hosts[:2]...); !errors.Is(err, ErrNoSource) {
 		t.Errorf("without the holder: %v", err)
 	}
+}
+
+// The peer has the first 2 MiB, lacks the third, and has promised the fourth.
+func TestReadEndsAtOnceAtAPeersGap(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const mib = 1 << 20
+		data, shelf := make([]byte, 4*mib), new(peertest.Shelf)
+		_, _ = rand.NewChaCha8([32]byte{}).Read(data)
+		digest := ztoc.DigestOf(data)
+		shelf.Write(digest, 0, data[:2*mib])
+		shelf.Promise(digest, func(_ peer.Asker, r ztoc.Range) bool { return r.Start >= 3*mib })
+		var c *Client
+		holder := nodetest.Start(t, peer.NewMemory(), func(n *nodetest.Node) {
+			n.Source = shelf
+			if n.Name == "reader" {
+				c = &Client{Node: n.Node, Health: n.Health.Scope(), Progress: new(progress.Tracker)}
+			}
+		}, "reader", "holder")[1]
+		c.Hello.Priority = ztoc.Prefetch // only such streams wait for promised pieces
+
+		for name, source := range map[string]Source{"known": c.Known(holder), "holder": c.Holder(holder, false)} {
+			began := time.Now()
+			body, err := source.Open(t.Context(), digest, ztoc.Range{End: 4 * mib})
+			nodetest.Check(t, err)
+			got, err := io.ReadAll(body)
+			nodetest.Check(t, errors.Join(err, body.Close()))
+			if !bytes.Equal(got, data[:2*mib]) || time.Since(began) > time.Second {
+				t.Errorf("%s: %d bytes after %v", name, len(got), time.Since(began))
+			}
+		}
+	})
 }
