@@ -35,7 +35,7 @@ func (e explainer) bottleneck(seconds float64) (_ Delay, found bool) {
 			link.Remedy += "; " + e.slowOriginRemedy()
 			return link, true
 		}
-		cause := "the " + originOf(e.r.Image) + " was the bottleneck" + fromOrigin(e.r) + e.aboutOrigin()
+		cause := "the " + originOf(e.r.Image) + " was the bottleneck" + fromOrigin(e.r) + e.aboutOrigin(untilReady(e.r.Hosts))
 		return Delay{Kind: CauseOrigin, Cause: cause, Remedy: e.slowOriginRemedy()}, true
 	case behindLink != "":
 		return e.slowLinkDelay(withLikeLinks(behindLink, e.r.Hosts, seconds)...), true
@@ -61,9 +61,9 @@ func linksBesideOrigin(hosts []Host, seconds float64, waitOf func(Host) float64)
 }
 
 // aboutOrigin continues a sentence that blames the image's origin with its outage, or with what else could have caused the wait.
-func (e explainer) aboutOrigin() string {
+func (e explainer) aboutOrigin(hosts []Host) string {
 	// Only data from peers shows that a node's link is fast, and only for the node that received it.
-	fetchers := slices.DeleteFunc(slices.Clone(e.r.Hosts), func(h Host) bool { return h.Bytes.Origin == 0 })
+	fetchers := slices.DeleteFunc(slices.Clone(hosts), func(h Host) bool { return h.Bytes.Origin == 0 })
 	areFetchersUntested := len(fetchers) > 0 && !slices.ContainsFunc(fetchers, func(h Host) bool { return !hasNoPeerData(h.Bytes) })
 	switch outage := e.outage(); {
 	case outage != "":
@@ -71,7 +71,7 @@ func (e explainer) aboutOrigin() string {
 	case len(e.run) == 1 || e.r.Bytes.Peer == 0 || hasNoPeerData(e.r.Bytes) || areFetchersUntested:
 		return ", unless a node's link was slow"
 	}
-	abandoned, _ := abandonedPeer(e.r.Hosts)
+	abandoned, _ := abandonedPeer(hosts)
 	if node := cmp.Or(abandoned, e.lastAtOrigin()); node != "" {
 		return ", unless the link of node " + node + " was slow"
 	}

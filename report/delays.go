@@ -311,7 +311,7 @@ func (e explainer) resolving(seconds float64) Delay {
 	case smallLayers >= enough*seconds:
 		return Delay{
 			Phase: phaseIndex, Kind: CauseOrigin, Remedy: e.slowOriginRemedy(),
-			Cause: "the registry was slow to send the small layers that are needed to mount the image" + e.aboutOrigin(),
+			Cause: "the registry was slow to send the small layers that are needed to mount the image" + e.aboutOrigin(untilReady(e.r.Hosts)),
 		}
 	}
 	cause := "the registry was slow to resolve the image"

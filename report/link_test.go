@@ -305,3 +305,23 @@ func TestPeerThatTwoNodesHaveLeftIsNamedBesideTheRegistry(t *testing.T) {
 		t.Errorf("%v, %+v", err, r.Delays)
 	}
 }
+
+func TestPeerThatWasLeftAfterTheStartIsNotNamedForIt(t *testing.T) {
+	for _, afterReady := range []bool{false, true} {
+		stage, hosts := stageOf(4)
+		for i := range hosts {
+			r := &hosts[i].Records[0]
+			r.State.Took, r.State.Bytes = 10*second, control.Sources{Origin: 10e6, Peer: 30e6}
+			r.State.Phases = append(r.State.Phases[:2], control.Phase{Name: control.PointIndexed, Start: 10 * second, End: 10 * second})
+			r.Work = control.Work{Origin: 9 * second, Peer: second / 10, Paced: 30e6}
+			r.StartWait = &control.StartWait{Spans: []control.Phase{{End: 10 * second}}, Fetching: r.Work.Origin}
+			if i%2 == 0 {
+				r.State.Late = []control.LatePeer{{Host: "node0001", Why: "far behind the other sources", Waited: 3 * second, AfterReady: afterReady}}
+			}
+		}
+		r, err := report.Of(stage, hosts, 0)
+		if err != nil || strings.Contains(r.Delays[0].Cause, "node0001") == afterReady {
+			t.Errorf("after the start: %v: %v, %+v", afterReady, err, r.Delays)
+		}
+	}
+}

@@ -248,7 +248,7 @@ func (e explainer) reads() []Delay {
 			link := e.slowLinkDelay(nodes...)
 			d.Cause, d.Remedy = d.Cause+e.outage()+", and "+link.Cause, link.Remedy+"; "+d.Remedy
 		} else {
-			d.Cause += e.aboutOrigin()
+			d.Cause += e.aboutOrigin(r.Hosts)
 		}
 	}
 	d.Remedy += ", or " + by.prestage(r.Image)

@@ -231,7 +231,7 @@ func (b Builder) derive(l origin.Descriptor, layer io.Reader) (*ztoc.Ztoc, error
 	z, err := b.Reframe(tmp, l, layer)
 	if errors.Is(err, unix.ENOSPC) {
 		return nil, fmt.Errorf("%w %s: a layer without seek points needs twice its %d bytes; free space on that disk, or push the image "+
-			"with gzip or zstd:chunked", store.ErrNoSpace, b.Cache.Dir(), l.Size)
+			"with gzip from pigz, or zstd:chunked", store.ErrNoSpace, b.Cache.Dir(), l.Size)
 	}
 	if err != nil {
 		return nil, err
