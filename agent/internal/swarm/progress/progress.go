@@ -193,6 +193,22 @@ func (t *Tracker) Waits() control.Waits {
 	if t.waits.reads == 0 && t.state.Phase != control.PhaseDone {
 		return control.Waits{}
 	}
+	work := t.workForReads()
+	if t.waits.reads >= minExplainedReads { // what has slowed since cannot have delayed them
+		last := t.waits.workAtLastRead
+		work.Peer, work.Paced, work.SlowestPeer, work.Paused = last.Peer, last.Paced, last.SlowestPeer, last.Paused
+	}
+	return control.Waits{
+		Reads: t.waits.reads, Origin: t.RegistryBusy.Elapsed() - t.busyUntilReady,
+		Following: t.Following.Elapsed() - t.followedUntilReady, Work: work,
+	}
+}
+
+// minExplainedReads is the shortest wait of reads for which reports name a source.
+const minExplainedReads = time.Second
+
+// workForReads returns the measurements until now that may explain the waits of reads. It requires t.mu.
+func (t *Tracker) workForReads() control.Work {
 	work := t.networkWork()
 	work.Write = t.waits.writes
 	if t.waits.reads > 0 {
@@ -201,10 +217,7 @@ func (t *Tracker) Waits() control.Waits {
 	if t.work != nil {
 		work.Paused = max(0, t.pausedWhileFetching()-t.work.Paused)
 	}
-	return control.Waits{
-		Reads: t.waits.reads, Origin: t.RegistryBusy.Elapsed() - t.busyUntilReady,
-		Following: t.Following.Elapsed() - t.followedUntilReady, Work: work,
-	}
+	return work
 }
 
 // pausedWhileFetching leaves out pauses after the download, which no read has waited for. It requires t.mu.

@@ -41,6 +41,8 @@ type waitLog struct {
 	writes      time.Duration // of the node's cache, while reads waited
 	written     time.Duration // the node's write time from the operation's start until lastRead
 
+	workAtLastRead control.Work
+
 	startAccount, readAccount timeshare.Account // guarded by the node's telemetry.Waiting
 }
 
@@ -158,6 +160,11 @@ func (t *Tracker) AddReadWait(metric *telemetry.Waiting, length time.Duration, e
 		t.noteDowntime(w.streak)
 	}
 	w.reads, w.lastRead = w.reads+added, now
+	if added > 0 {
+		work := t.workForReads()
+		work.Paused = max(w.workAtLastRead.Paused, work.Paused-time.Since(ended)) // a pause may have held up this report
+		w.workAtLastRead = work
+	}
 	metric.Add(&w.readAccount, length, ended)
 	return added
 }

@@ -122,3 +122,25 @@ func TestDowntimeOfAPrefetchIsNotTheJobs(t *testing.T) {
 		}
 	})
 }
+
+// The download goes on after the reads. Their last report arrives only after the second pause.
+func TestWhatSlowsAfterTheReadsDoesNotExplainThem(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var paused time.Duration
+		p := New("node", func() (time.Duration, int64) { return 0, 0 }, func() time.Duration { return paused })
+		p.Reach(control.Mounted, control.Mounted)
+		time.Sleep(5 * time.Second)
+		paused += 3 * time.Second
+		p.PeerPace.add(1000, time.Second)
+		ended := time.Now()
+		time.Sleep(7 * time.Second)
+		paused += 7 * time.Second
+		p.AddReadWait(new(telemetry.Waiting), 5*time.Second, ended)
+		time.Sleep(time.Minute)
+		paused += 20 * time.Second
+		p.PeerPace.add(1000, 30*time.Second)
+		if w := p.Waits().Work; w.Paused != 3*time.Second || w.Peer != time.Second || w.Paced != 1000 {
+			t.Errorf("%+v", w)
+		}
+	})
+}
