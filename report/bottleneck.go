@@ -63,7 +63,7 @@ func linksBesideOrigin(hosts []Host, seconds float64, waitOf func(Host) float64)
 // aboutOrigin continues a sentence that blames the image's origin with its outage, or with what else could have caused the wait.
 func (e explainer) aboutOrigin(hosts []Host) string {
 	// Only data from peers shows that a node's link is fast, and only for the node that received it.
-	fetchers := slices.DeleteFunc(slices.Clone(hosts), func(h Host) bool { return h.Bytes.Origin == 0 })
+	fetchers := slices.DeleteFunc(slices.Clone(hosts), func(h Host) bool { return e.r.isNegligibleShare(h.Bytes.Origin) })
 	areFetchersUntested := len(fetchers) > 0 && !slices.ContainsFunc(fetchers, func(h Host) bool { return !hasNoPeerData(h.Bytes) })
 	switch outage := e.outage(); {
 	case outage != "":
@@ -239,7 +239,9 @@ func (e explainer) waitedForOrigin(seconds float64, hosts []Host, waitOf func(*v
 	}
 	byNode := map[string]float64{}
 	for _, v := range e.witnesses() {
-		if wait := waitOf(v); wait > byNode[v.State.Host] && v.State.Host != behindLink {
+		wait := waitOf(v)
+		hardlyAsked := e.r.isNegligibleShare(v.State.Bytes.Origin) && e.r.Bytes.Origin > 0 && wait < noticeable*seconds
+		if wait > byNode[v.State.Host] && v.State.Host != behindLink && !hardlyAsked {
 			byNode[v.State.Host] = wait
 		}
 	}
@@ -249,6 +251,9 @@ func (e explainer) waitedForOrigin(seconds float64, hosts []Host, waitOf func(*v
 	longest := slices.Max(slices.Collect(maps.Values(byNode)))
 	return longest >= max(enough*seconds, onLink) && medianWait(byNode) >= noticeable*seconds
 }
+
+// isNegligibleShare reports whether some bytes are too few of those from the origin to show its speed, as for a probe or an index.
+func (r *Report) isNegligibleShare(bytes int64) bool { return bytes <= min(r.Bytes.Origin/100, 1<<20) }
 
 // medianWait returns the wait of the median node, or the shorter one if there are two. byNode must not be empty.
 func medianWait(byNode map[string]float64) float64 {

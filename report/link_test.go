@@ -325,3 +325,23 @@ func TestPeerThatWasLeftAfterTheStartIsNotNamedForIt(t *testing.T) {
 		}
 	}
 }
+
+// The first node has only probed the registry, and the job has ended before the download.
+func TestProbeDoesNotClearTheRegistry(t *testing.T) {
+	for _, probed := range []int64{0, 28, 54e3} {
+		stage, hosts := stageOf(2)
+		for i := range hosts {
+			r := &hosts[i].Records[0]
+			r.State.Took, r.State.Phases, r.State.Bytes = second/10, nil, control.Sources{Peer: 37e6, Origin: probed}
+			r.Waits = control.Waits{Reads: 8 * second, Origin: second / 50, Work: control.Work{Origin: second / 50, Peer: second / 20, Paced: 26e6}}
+			if i == 1 {
+				r.State.Bytes = control.Sources{Origin: 26e6}
+				r.Waits = control.Waits{Reads: 7900 * time.Millisecond, Origin: 8 * second, Work: control.Work{Origin: 8 * second}}
+			}
+		}
+		r, err := report.Of(stage, hosts, 0)
+		if err != nil || !strings.HasSuffix(r.Delays[0].Cause, "registry, unless a node's link was slow") {
+			t.Errorf("after %d bytes: %v, %+v", probed, err, r.Delays)
+		}
+	}
+}
