@@ -63,7 +63,7 @@ func linksBesideOrigin(hosts []Host, seconds float64, waitOf func(Host) float64)
 // aboutOrigin continues a sentence that blames the image's origin with its outage, or with what else could have caused the wait.
 func (e explainer) aboutOrigin(hosts []Host) string {
 	// Only data from peers shows that a node's link is fast, and only for the node that received it.
-	fetchers := slices.DeleteFunc(slices.Clone(hosts), func(h Host) bool { return e.r.isNegligibleShare(h.Bytes.Origin) })
+	fetchers := fetchersAmong(hosts)
 	areFetchersUntested := len(fetchers) > 0 && !slices.ContainsFunc(fetchers, func(h Host) bool { return !hasNoPeerData(h.Bytes) })
 	switch outage := e.outage(); {
 	case outage != "":
@@ -190,7 +190,7 @@ func receivesSlowly(h Host, originRate, seconds float64) bool {
 
 // slowSoleFetcher returns the only node that has asked the origin if it has received data as slowly from its peers.
 func slowSoleFetcher(hosts []Host, seconds float64) (_ Host, found bool) {
-	fetchers := slices.DeleteFunc(slices.Clone(hosts), func(h Host) bool { return h.Bytes.Origin == 0 })
+	fetchers := fetchersAmong(hosts)
 	if len(hosts) < 2 || len(fetchers) != 1 || !receivesSlowly(fetchers[0], workOf(fetchers[0]).origins, seconds) {
 		return Host{}, false
 	}
@@ -240,7 +240,7 @@ func (e explainer) waitedForOrigin(seconds float64, hosts []Host, waitOf func(*v
 	byNode := map[string]float64{}
 	for _, v := range e.witnesses() {
 		wait := waitOf(v)
-		hardlyAsked := e.r.isNegligibleShare(v.State.Bytes.Origin) && e.r.Bytes.Origin > 0 && wait < noticeable*seconds
+		hardlyAsked := isNegligibleShare(v.State.Bytes.Origin, e.r.Bytes.Origin) && e.r.Bytes.Origin > 0 && wait < noticeable*seconds
 		if wait > byNode[v.State.Host] && v.State.Host != behindLink && !hardlyAsked {
 			byNode[v.State.Host] = wait
 		}
@@ -253,7 +253,16 @@ func (e explainer) waitedForOrigin(seconds float64, hosts []Host, waitOf func(*v
 }
 
 // isNegligibleShare reports whether some bytes are too few of those from the origin to show its speed, as for a probe or an index.
-func (r *Report) isNegligibleShare(bytes int64) bool { return bytes <= min(r.Bytes.Origin/100, 1<<20) }
+func isNegligibleShare(bytes, all int64) bool { return bytes <= min(all/100, 1<<20) }
+
+// fetchersAmong returns the nodes that have fetched more than a negligible share from the origin.
+func fetchersAmong(hosts []Host) []Host {
+	var all int64
+	for _, h := range hosts {
+		all += h.Bytes.Origin
+	}
+	return slices.DeleteFunc(slices.Clone(hosts), func(h Host) bool { return isNegligibleShare(h.Bytes.Origin, all) })
+}
 
 // medianWait returns the wait of the median node, or the shorter one if there are two. byNode must not be empty.
 func medianWait(byNode map[string]float64) float64 {

@@ -345,3 +345,21 @@ func TestProbeDoesNotClearTheRegistry(t *testing.T) {
 		}
 	}
 }
+
+func TestProbesDoNotHideTheOnlyFetchersSlowLink(t *testing.T) {
+	stage, hosts := stageOf(3)
+	for i := range hosts {
+		r := &hosts[i].Records[0]
+		r.State.Took, r.State.Bytes = 10*second, control.Sources{Origin: 28, Peer: 50e6}
+		r.State.Phases = append(r.State.Phases[:2], control.Phase{Name: control.PointIndexed, Start: 10 * second, End: 10 * second})
+		r.Work = control.Work{Origin: second / 50, Peer: 9 * second, Paced: 50e6}
+		if i == 0 {
+			r.State.Bytes.Origin, r.Work.Origin = 50e6, 9*second
+		}
+		r.StartWait = &control.StartWait{Spans: []control.Phase{{End: 10 * second}}, Fetching: r.Work.Origin}
+	}
+	r, err := report.Of(stage, hosts, 0)
+	if err != nil || r.Delays[0].Kind != report.CauseLink {
+		t.Errorf("%v, %+v", err, r.Delays)
+	}
+}

@@ -196,7 +196,10 @@ func (t *Tracker) Waits() control.Waits {
 	work := t.workForReads()
 	if t.waits.reads >= minExplainedReads { // what has slowed since cannot have delayed them
 		last := t.waits.workAtLastRead
-		work.Peer, work.Paced, work.SlowestPeer, work.Paused = last.Peer, last.Paced, last.SlowestPeer, last.Paused
+		work.Paused = last.Paused
+		if last.Peer < t.waits.reads/4 { // otherwise reports need the totals, to compare them with those of other nodes
+			work.Peer, work.Paced, work.SlowestPeer = last.Peer, last.Paced, last.SlowestPeer
+		}
 	}
 	return control.Waits{
 		Reads: t.waits.reads, Origin: t.RegistryBusy.Elapsed() - t.busyUntilReady,

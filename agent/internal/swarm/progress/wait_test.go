@@ -142,5 +142,12 @@ func TestWhatSlowsAfterTheReadsDoesNotExplainThem(t *testing.T) {
 		if w := p.Waits().Work; w.Paused != 3*time.Second || w.Peer != time.Second || w.Paced != 1000 {
 			t.Errorf("%+v", w)
 		}
+
+		p.AddReadWait(new(telemetry.Waiting), 30*time.Second, time.Now())
+		time.Sleep(time.Minute)
+		p.PeerPace.add(1000, time.Minute)
+		if w := p.Waits().Work; w.Peer != 91*time.Second || w.Paced != 3000 {
+			t.Errorf("after peers have delayed reads: %+v", w)
+		}
 	})
 }
