@@ -15,8 +15,8 @@ type Waits struct {
 	// Following is how long the node waited for data that an earlier job or step was still downloading.
 	Following time.Duration `json:"following,omitempty"`
 	// Work is like Record.Work, but continues after the node became ready. It has only the figures of the network, and the time
-	// of the writes during which reads waited. Once reads have waited for a second, later pauses are left out. So are later waits for
-	// peers, if peers have hardly delayed the reads.
+	// of the writes during which reads waited. Once reads have waited for a second, pauses at other times are left out. So are such waits
+	// for peers, if peers have hardly delayed the reads.
 	Work Work `json:"work,omitzero"`
 	// Until is when the last read stopped waiting, after Record.Began. Only jobs without agents record it.
 	Until time.Duration `json:"until,omitempty"`

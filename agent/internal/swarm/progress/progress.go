@@ -193,22 +193,12 @@ func (t *Tracker) Waits() control.Waits {
 	if t.waits.reads == 0 && t.state.Phase != control.PhaseDone {
 		return control.Waits{}
 	}
-	work := t.workForReads()
-	if t.waits.reads >= minExplainedReads { // what has slowed since cannot have delayed them
-		last := t.waits.workAtLastRead
-		work.Paused = last.Paused
-		if last.Peer < t.waits.reads/4 { // otherwise reports need the totals, to compare them with those of other nodes
-			work.Peer, work.Paced, work.SlowestPeer = last.Peer, last.Paced, last.SlowestPeer
-		}
-	}
+	work := t.waits.work.limit(t.workForReads(), t.waits.reads)
 	return control.Waits{
 		Reads: t.waits.reads, Origin: t.RegistryBusy.Elapsed() - t.busyUntilReady,
 		Following: t.Following.Elapsed() - t.followedUntilReady, Work: work,
 	}
 }
-
-// minExplainedReads is the shortest wait of reads for which reports name a source.
-const minExplainedReads = time.Second
 
 // workForReads returns the measurements until now that may explain the waits of reads. It requires t.mu.
 func (t *Tracker) workForReads() control.Work {

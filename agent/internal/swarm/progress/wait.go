@@ -40,8 +40,7 @@ type waitLog struct {
 	streak      time.Duration // for which reads had waited without a pause by then
 	writes      time.Duration // of the node's cache, while reads waited
 	written     time.Duration // the node's write time from the operation's start until lastRead
-
-	workAtLastRead control.Work
+	work        readWork
 
 	startAccount, readAccount timeshare.Account // guarded by the node's telemetry.Waiting
 }
@@ -161,9 +160,7 @@ func (t *Tracker) AddReadWait(metric *telemetry.Waiting, length time.Duration, e
 	}
 	w.reads, w.lastRead = w.reads+added, now
 	if added > 0 {
-		work := t.workForReads()
-		work.Paused = max(w.workAtLastRead.Paused, work.Paused-time.Since(ended)) // a pause may have held up this report
-		w.workAtLastRead = work
+		w.work.add(t.workForReads(), added, time.Since(ended))
 	}
 	metric.Add(&w.readAccount, length, ended)
 	return added

@@ -151,3 +151,34 @@ func TestWhatSlowsAfterTheReadsDoesNotExplainThem(t *testing.T) {
 		}
 	})
 }
+
+// Reads wait from second 10 to 16. A mount reports each second of that, but not while the agent is paused.
+func TestOnlyAFaultDuringTheReadsExplainsThem(t *testing.T) {
+	const s = time.Second
+	for from, want := range map[int]time.Duration{2: s, 11: 4 * s} { // the first report cannot tell when its second's pause was
+		synctest.Test(t, func(t *testing.T) {
+			var paused time.Duration
+			p := New("node", func() (time.Duration, int64) { return 0, 0 }, func() time.Duration { return paused })
+			p.Reach(control.Mounted, control.Mounted)
+			var unreported []time.Time
+			for second := range 16 {
+				time.Sleep(s)
+				if second >= 10 {
+					unreported = append(unreported, time.Now())
+				}
+				if second >= from && second < from+4 {
+					paused += s
+					p.PeerPace.add(1000, s)
+					continue
+				}
+				for _, ended := range unreported {
+					p.AddReadWait(new(telemetry.Waiting), s, ended)
+				}
+				unreported = nil
+			}
+			if w := p.Waits().Work; w.Paused != want || w.Peer != want {
+				t.Errorf("a fault from second %d: %+v", from, w)
+			}
+		})
+	}
+}
