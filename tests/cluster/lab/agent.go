@@ -17,6 +17,7 @@ import (
 	"time"
 
 	"github.com/muster-hpc/muster/agent/control"
+	"github.com/muster-hpc/muster/internal/await"
 	benchlab "github.com/muster-hpc/muster/tests/bench/lab"
 )
 
@@ -280,8 +281,13 @@ func (n *node) ended() {
 	if n.cmd == nil {
 		return
 	}
-	n.wake()
-	<-n.done
+	for !await.Closed(n.done) { // nsenter may stop itself only after a first SIGCONT
+		n.wake()
+		select {
+		case <-n.done:
+		case <-time.After(time.Second):
+		}
+	}
 	n.client.Close()
 	n.log.Close()
 	*n = node{}

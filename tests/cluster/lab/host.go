@@ -69,9 +69,9 @@ func (l *Lab) newHost(name string) (*Host, error) {
 // close ends the host and all that runs on it.
 func (h *Host) close() {
 	h.init.Process.Kill()
+	h.node.ended() // the namespace lasts until nsenter has reaped the agent
 	<-h.done
 	h.behind.Wait()
-	h.node.ended()
 }
 
 // Command is a command on the host, not yet started. Nothing kills it when its parent is killed; it ends with the host.
