@@ -12,7 +12,7 @@ import (
 	"time"
 )
 
-// sample is a test package whose tests pass, skip, crash or leave something behind.
+// sample is a test package whose tests pass, skip, crash, hang or leave something behind.
 const sample = `package sample
 
 import (
@@ -22,6 +22,7 @@ import (
 	"strings"
 	"syscall"
 	"testing"
+	"time"
 )
 
 func TestProcess(t *testing.T) {
@@ -52,6 +53,8 @@ func TestMount(t *testing.T) {
 }
 
 func TestNothing(t *testing.T) {}
+
+func TestHang(t *testing.T) { time.Sleep(time.Hour) }
 
 func TestSkipped(t *testing.T) { t.Log("looking"); t.Skip("flux is not on PATH") }
 
@@ -101,9 +104,14 @@ func TestGate(t *testing.T) {
 		{"TestFile|TestMount|TestProcess", false, []string{"leaked-file", "left behind: mount ", "leaked-mount", "sleep 600"}},
 		{"TestNothing|TestToolMissing", false, []string{"unexpected skip of sample TestToolMissing: apptainer is not installed", "1 passed, 1 failed"}},
 		{"TestNothing|TestCrash", false, []string{"last words", "signal: killed", "1 passed, 1 failed"}},
+		{"TestHang", false, []string{"FAIL sample: exit status 2; test timed out after 1s\n\trunning tests:\n\t\tTestHang (", "0 passed, 1 failed"}},
 		{"TestThatDoesNotExist", false, []string{"0 passed, 0 failed"}},
 	} {
-		cmd := exec.Command("sh", "-c", userShell, "sh", "-run", "^("+c.run+")$", ".")
+		deadline := time.Now().Add(time.Hour)
+		if c.run == "TestHang" {
+			deadline = time.Now()
+		}
+		cmd := exec.Command("sh", "-c", userShell, "sh", "-deadline", deadline.Format(time.RFC3339), "-run", "^("+c.run+")$", ".")
 		cmd.Dir, cmd.Env = dir, append(os.Environ(), within+"=1")
 		out, err := cmd.CombinedOutput()
 		if pid, err := os.ReadFile(dir + "/pid"); err == nil {

@@ -35,6 +35,7 @@ type options struct {
 	short, afterShort, race, buildOnly bool
 	stages, changed, run, missing      string
 	timeout                            time.Duration
+	deadline                           time.Time
 	patterns                           []string
 }
 
@@ -49,6 +50,7 @@ func main() {
 	flag.StringVar(&o.missing, "missing", "", "leave out the short tier's real tests, because this machine lacks this `requirement`")
 	flag.StringVar(&o.run, "run", "", "only tests that match this expression")
 	flag.DurationVar(&o.timeout, "timeout", time.Hour, "longest time for the tests of one package, which shares the cores with others")
+	flag.TextVar(&o.deadline, "deadline", time.Time{}, "`time` (RFC 3339) at which packages that are still running time out")
 	flag.Parse()
 	o.patterns = flag.Args()
 	syscall.Umask(0o022)
@@ -89,7 +91,7 @@ func gate(o options) error {
 		return err
 	}
 	before := elsewhere()
-	count := runJobs(jobs, runner{binaries: built, env: env.variables, timeout: o.timeout, times: times}.run)
+	count := runJobs(jobs, runner{binaries: built, env: env.variables, timeout: o.timeout, deadline: o.deadline, times: times}.run)
 	if err := env.close(); err != nil {
 		count.fail(os.Stdout, "left behind: "+err.Error())
 	}

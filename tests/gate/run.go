@@ -6,6 +6,7 @@ import (
 	"io"
 	"os"
 	"os/exec"
+	"regexp"
 	"runtime"
 	"slices"
 	"strings"
@@ -18,7 +19,19 @@ type runner struct {
 	binaries *binaries
 	env      []string
 	timeout  time.Duration
+	deadline time.Time // zero if there is none
 	times    *times
+}
+
+// timedOut matches the list of tests that a test binary prints at its timeout.
+var timedOut = regexp.MustCompile(`test timed out after .*(\n\t.*)*`)
+
+// timeLeft returns the timeout of a package that starts now.
+func (r runner) timeLeft() time.Duration {
+	if r.deadline.IsZero() {
+		return r.timeout
+	}
+	return min(r.timeout, max(time.Until(r.deadline).Round(time.Second), time.Second))
 }
 
 func (r runner) run(j job) *tally {
@@ -41,6 +54,9 @@ func (r runner) run(j job) *tally {
 	fmt.Printf("%s %-60s %6.1fs %6.1fs CPU\n", verdict, j.pkg.name(), used.wall().Seconds(), used.cpu.Seconds())
 	if err != nil {
 		fmt.Print(log)
+		if running := timedOut.FindString(log); running != "" {
+			err = fmt.Errorf("%w; %s", err, running)
+		}
 		// A failed test explains the exit code 1. Anything else, such as a crash or a leftover, is another failure.
 		if message := err.Error(); count.failed == 0 || message != "exit status 1" {
 			count.fail(os.Stdout, j.pkg.name()+": "+message)
@@ -99,7 +115,8 @@ func (r runner) execute(j job, dir string, count *tally) (log string, err error)
 	followed := make(chan string)
 	go func() { followed <- count.follow(events, os.Stdout) }()
 
-	args := slices.Concat([]string{"-test.v=test2json", "-test.paniconexit0", "-test.timeout=" + r.timeout.String()}, j.args)
+	timeout := r.timeLeft()
+	args := slices.Concat([]string{"-test.v=test2json", "-test.paniconexit0", "-test.timeout=" + timeout.String()}, j.args)
 	if j.short {
 		args = append(args, "-test.short")
 	}
@@ -108,7 +125,7 @@ func (r runner) execute(j job, dir string, count *tally) (log string, err error)
 	// The output is copied, so that a leaked process that has inherited it does not keep the converter running.
 	copied := struct{ io.Writer }{text}
 	test.Stdout, test.Stderr, test.WaitDelay = copied, copied, 10*time.Second
-	err = runWithWatchdog(test, dir, r.timeout+r.timeout/10)
+	err = runWithWatchdog(test, dir, timeout+time.Minute)
 	text.Close()
 	log = <-followed
 	return log, errors.Join(err, convert.Wait())
