@@ -156,6 +156,22 @@ func (j *timedJob) usersStage() control.StageRequest {
 	return control.StageRequest{Image: j.image, Hosts: j.request.Hosts, Ready: control.Complete, UID: -1, NoMount: true}
 }
 
+// stageInScript makes that request in the job's script, once its credential helper has taken some time. All nodes wait for the script.
+func (j *timedJob) stageInScript(helper time.Duration) {
+	q, began := j.usersStage(), time.Now()
+	time.Sleep(helper)
+	q.Within, q.Waited, q.CredentialHelper = timedJobName, helper, helper
+	_, err := j.nodes[0].client.Stage(j.t.Context(), q, func(e control.StageEvent) {
+		for _, h := range e.Hosts {
+			if h.Done() {
+				j.observe(&j.blocked, time.Since(began))
+			}
+		}
+	})
+	j.must(err)
+	j.observe(&j.lost, 4*time.Since(began))
+}
+
 func (j *timedJob) records(q control.RecordsRequest) (stages []control.Record, hosts []control.HostRecords) {
 	j.must(j.controller.client.Records(j.t.Context(), q, func(e control.RecordsEvent) {
 		stages, hosts = append(stages, e.Stages...), append(hosts, e.Hosts...)
@@ -364,14 +380,14 @@ var injectedDelays = []struct {
 	}},
 	{"staged by the script", report.CauseOrigin, func(j *timedJob) {
 		j.slowRegistry()
-		q, began := j.usersStage(), time.Now()
-		q.Within = timedJobName
-		_, err := j.nodes[0].client.Stage(j.t.Context(), q, nil)
-		j.must(err)
-		j.observe(&j.lost, 4*time.Since(began))
-		j.observe(&j.blocked, 4*time.Since(began))
+		j.stageInScript(0)
 		j.startWhenComplete()
 	}},
+	{"staged by the script while an agent does not respond", report.CauseUnknown, func(j *timedJob) {
+		time.AfterFunc(8*time.Second, j.links.Partition(j.nodes[2].name))
+		j.stageInScript(0)
+	}},
+	{"staged by the script after a credential helper", "credential helper", func(j *timedJob) { j.stageInScript(6 * time.Second) }},
 	{"unfinished prefetch", report.CauseOrigin, func(j *timedJob) {
 		j.slowRegistry()
 		j.prefetch(10 * time.Second)

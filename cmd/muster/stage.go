@@ -9,6 +9,7 @@ import (
 	"os"
 	"slices"
 	"strings"
+	"time"
 
 	"github.com/spf13/cobra"
 
@@ -18,6 +19,7 @@ import (
 	"github.com/muster-hpc/muster/cmd/muster/internal/cli/render"
 	"github.com/muster-hpc/muster/cmd/muster/internal/config/registries"
 	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
+	"github.com/muster-hpc/muster/internal/credhelper"
 	"github.com/muster-hpc/muster/internal/outage"
 )
 
@@ -71,6 +73,7 @@ LIST is a host list such as node[01-16],login1. If names do not resolve, add add
 }
 
 func (a *app) stage(ctx context.Context, q control.StageRequest) error {
+	began := time.Now()
 	ref, err := origin.ParseReference(origin.PreferFile(q.Image, ""))
 	if err != nil {
 		return err
@@ -86,6 +89,7 @@ func (a *app) stage(ctx context.Context, q control.StageRequest) error {
 		a.noteEarlierVersion(ctx, q)
 	}
 	show := render.NewStageProgress(a.notes(), q.Image)
+	q.Waited, q.CredentialHelper = time.Since(began), credhelper.Elapsed()
 	report, err := a.control.Stage(ctx, q, show.Observe)
 	show.Clear()
 	if err != nil {

@@ -42,7 +42,7 @@ func (sw *Swarm) Stage(ctx context.Context, c control.Caller, q control.StageReq
 		watched = slices.DeleteFunc(slices.Clone(o.Hosts), func(h peer.Host) bool { return h.Name != sw.o.Name })
 	}
 	g := &gathering{
-		swarm: sw, o: o, began: began, hosts: watched, states: make([]control.HostState, len(watched)), silent: make([]bool, len(watched)), fresh: make(chan struct{}, 1),
+		swarm: sw, o: o, id: o.ID(), began: began, hosts: watched, states: make([]control.HostState, len(watched)), silent: make([]bool, len(watched)), fresh: make(chan struct{}, 1),
 	}
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
@@ -80,6 +80,7 @@ func (sw *Swarm) Stage(ctx context.Context, c control.Caller, q control.StageReq
 type gathering struct {
 	swarm *Swarm
 	o     resolve.Request
+	id    string      // of o
 	hosts []peer.Host // those that are watched
 	began time.Time
 	fresh chan struct{} // capacity 1: a state has changed
@@ -112,7 +113,7 @@ func (g *gathering) followTree(ctx context.Context, pending []int, direct func(i
 		for k, i := range pending {
 			hosts[k] = g.hosts[i]
 		}
-		answers := stateTree.Ask(ctx, g.swarm.Node, hosts, stateRequest{g.o.ID(), -1, g.every()}, g.every())
+		answers := stateTree.Ask(ctx, g.swarm.Node, hosts, g.poll(-1), g.every())
 		pending = slices.DeleteFunc(pending, func(i int) bool {
 			r, ok := answers[g.hosts[i].Name]
 			if r.State.Host = g.hosts[i].Name; ok {
@@ -131,7 +132,6 @@ func (g *gathering) followTree(ctx context.Context, pending []int, direct func(i
 // follow polls one node until it is done, after starting the job there if necessary.
 func (g *gathering) follow(ctx context.Context, i int, start bool) {
 	h := g.hosts[i]
-	id := g.o.ID()
 	fail := func(err error) {
 		if ctx.Err() == nil {
 			g.set(i, control.HostState{Host: h.Name, Phase: control.PhaseFailed, Error: err.Error(), Code: g.swarm.o.ExitCode(err), Took: time.Since(g.began)}, "", "")
@@ -159,10 +159,10 @@ func (g *gathering) follow(ctx context.Context, i int, start bool) {
 	for {
 		var r stateResponse
 		if here {
-			r, err = g.swarm.handleState(ctx, h.Name, stateRequest{id, version, g.every()})
+			r, err = g.swarm.handleState(ctx, h.Name, g.poll(version))
 		} else {
 			ask, cancel := context.WithTimeout(ctx, g.every()+answerWait+time.Since(silent)) // it may just be slow
-			r, err = peer.Ask(ask, g.swarm.Node.Client, h, stateRPC, stateRequest{id, version, g.every()})
+			r, err = peer.Ask(ask, g.swarm.Node.Client, h, stateRPC, g.poll(version))
 			gone = ask.Err() == nil && !errors.Is(err, context.DeadlineExceeded) // the RPC has its own limit too
 			cancel()
 		}
@@ -197,6 +197,15 @@ func (g *gathering) follow(ctx context.Context, i int, start bool) {
 			return
 		}
 	}
+}
+
+// poll returns the request for a node's state after the given version.
+func (g *gathering) poll(version int) stateRequest {
+	q := stateRequest{ID: g.id, Version: version, Every: g.every()}
+	if !g.o.Here && g.o.Waited >= 0 {
+		q.Waited = g.o.Waited + time.Since(g.began)
+	}
+	return q
 }
 
 // every is the interval of progress reports, which grows with the job. Completion is reported at once.
@@ -249,7 +258,7 @@ func agentIsDown(err error) bool {
 
 // unresponsive logs why a node's agent gave no response, and returns the error for the user.
 func (g *gathering) unresponsive(h peer.Host, waited time.Duration, cause error) error {
-	g.swarm.Log.Warn("a node's agent is not responding", "job", g.o.ID(), "host", h.Name, "cause", cause)
+	g.swarm.Log.Warn("a node's agent is not responding", "job", g.id, "host", h.Name, "cause", cause)
 	return control.Errorf(control.CodeNoAgent, "no response for %v from its agent at %s; try again, or ask an administrator to run 'muster doctor' there",
 		waited.Round(time.Second), h.Addr)
 }

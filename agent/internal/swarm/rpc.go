@@ -27,6 +27,8 @@ type stateRequest struct {
 	ID      string        `json:"id"`
 	Version int           `json:"version"` // that the caller has; -1: none
 	Every   time.Duration `json:"every"`
+	// Waited is how long a command has been waiting for all nodes. The request that began the job may have arrived much later.
+	Waited time.Duration `json:"waited,omitempty"`
 }
 
 type stateResponse struct {
@@ -153,6 +155,7 @@ func (sw *Swarm) handleState(ctx context.Context, from string, q stateRequest) (
 	if !j.Request().Has(from) {
 		return r, j.deny(from)
 	}
+	j.Progress.BackdateWait(j.waiting, q.Waited)
 	poll, cancel := context.WithTimeout(ctx, min(max(q.Every, stateEvery), 5*time.Second))
 	defer cancel()
 	for {

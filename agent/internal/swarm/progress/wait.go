@@ -88,6 +88,32 @@ func (t *Tracker) BeginWait(metric *telemetry.Waiting, step string, waited time.
 	}
 }
 
+// BackdateWait extends the latest wait into the past, if its caller has been waiting for longer than that.
+func (t *Tracker) BackdateWait(metric *telemetry.Waiting, waited time.Duration) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	w, since := &t.waits, time.Since(t.Began)-min(waited, MaxWaited)
+	var start *time.Duration
+	earlier := w.spans
+	switch n := len(w.spans); {
+	case waited <= 0 || w.released > 0:
+		return
+	case w.open != nil:
+		start = &w.open.start
+	case n > 0 && n < maxSpans:
+		start, earlier = &w.spans[n-1].Start, w.spans[:n-1]
+	default:
+		return
+	}
+	if len(earlier) > 0 {
+		since = max(since, earlier[len(earlier)-1].End)
+	}
+	if since < *start {
+		metric.Add(&w.startAccount, *start-since, t.Began.Add(*start))
+		*start = since
+	}
+}
+
 // minLaterWait is more than a step takes to ask for its image.
 const minLaterWait = 100 * time.Millisecond
 
