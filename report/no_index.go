@@ -40,7 +40,7 @@ func (e explainer) withoutIndex(image string, seconds float64) Delay {
 	switch {
 	case !isTooLong && slices.ContainsFunc(e.indexers(), func(v *visit) bool { return measured(v.Record).NoSeekPoints }):
 		d.Cause = "the image's compression has no seek points for a layer index" + effect
-		d.Remedy = "push the image with gzip layers from pigz, or zstd:chunked layers, and run 'muster index push' for it, or " + e.by.prestage(image)
+		d.Remedy = "run '" + copyAsChunked(image) + "' and use that copy, or " + e.by.prestage(image)
 	case slices.ContainsFunc(e.indexers(), func(v *visit) bool { return strings.Contains(v.State.Fallback, failedLookup) }):
 		d.Cause = "the lookup of the image's layer index failed" + effect
 		d.Remedy = "see the note on that lookup, or " + e.by.prestage(image)
@@ -56,6 +56,20 @@ func (e explainer) withoutIndex(image string, seconds float64) Delay {
 		d.Cause += fromOrigin(e.r) + e.outage()
 	}
 	return d
+}
+
+// copyAsChunked returns the command that gives a registry's image seek points, under a new tag.
+func copyAsChunked(image string) string {
+	tagged, digest, _ := strings.Cut(image, "@")
+	repository, tag := tagged, ""
+	if i := strings.LastIndex(tagged, ":"); i > strings.LastIndex(tagged, "/") {
+		repository, tag = tagged[:i], tagged[i+1:]+"-"
+	}
+	if digest != "" { // skopeo refuses a tag beside it
+		image = repository + "@" + digest
+	}
+	return fmt.Sprintf("skopeo copy --all --format oci --dest-compress-format zstd:chunked --dest-force-compress-format docker://%s docker://%s",
+		shellWord(image), shellWord(repository+":"+tag+"chunked"))
 }
 
 // slowestIndexing is the bytes per second that even a slow core indexes.

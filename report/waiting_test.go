@@ -316,12 +316,19 @@ func TestReadsBeforeAStepThatWaitsForTheWholeImage(t *testing.T) {
 }
 
 func TestNoIndexIsAdvisedForLayersThatCannotHaveOne(t *testing.T) {
-	r := onOneNode(t, 1, func(_ int, c *control.Record) {
-		c.StartWait.Unindexed, c.StartWait.NoSeekPoints = c.Image, true
-		c.State.Phases = []control.Phase{{Name: control.PointResolved}}
-	})[0]
-	if len(r.Delays) != 1 || !strings.HasPrefix(r.Delays[0].Remedy, "push the image with gzip") {
-		t.Errorf("%+v", r.Delays)
+	const repository, digest = "127.0.0.1:5000/team/app", "@sha256:0123"
+	for suffix, want := range map[string][2]string{
+		":1": {":1", ":1-chunked"}, digest: {digest, ":chunked"}, ":1" + digest: {digest, ":1-chunked"},
+	} {
+		r := onOneNode(t, 1, func(_ int, c *control.Record) {
+			c.StartWait.Unindexed, c.StartWait.NoSeekPoints = repository+suffix, true
+			c.State.Phases = []control.Phase{{Name: control.PointResolved}}
+		})[0]
+		command := "run 'skopeo copy --all --format oci --dest-compress-format zstd:chunked --dest-force-compress-format " +
+			"docker://" + repository + want[0] + " docker://" + repository + want[1] + "'"
+		if len(r.Delays) != 1 || !strings.HasPrefix(r.Delays[0].Remedy, command) {
+			t.Errorf("%+v", r.Delays)
+		}
 	}
 }
 
