@@ -133,12 +133,12 @@ func slowLink(hosts []Host, seconds float64) string {
 	if len(hosts) < 2 {
 		return ""
 	}
-	mid := middle(hosts)
+	mid, isFetcher := middle(hosts), fetcherTest(hosts)
 	slow := slices.DeleteFunc(slices.Clone(hosts), func(h Host) bool { return lostOnLink(h, mid) < enough*seconds })
 	// A peer's slow link would look the same to a node that has not asked the origin, but also to the other nodes.
 	isOnlyOne := len(slow) == 1 && len(hosts) > 2
 	for _, h := range slow {
-		isOriginSlowToo := h.Bytes.Origin > 0 && workOf(h).origins <= faster*workOf(h).pace
+		isOriginSlowToo := isFetcher(h) && workOf(h).origins <= faster*workOf(h).pace
 		if isOriginSlowToo || isOnlyOne {
 			return h.Host
 		}
@@ -149,9 +149,9 @@ func slowLink(hosts []Host, seconds float64) string {
 // withLikeLinks returns a node with a slow link, and the others whose links explain some seconds too. These must have been slow towards
 // the origin as well, because a healthy node may have had only slow peers.
 func withLikeLinks(node string, hosts []Host, seconds float64) (nodes []string) {
-	mid := middle(hosts)
+	mid, isFetcher := middle(hosts), fetcherTest(hosts)
 	for _, h := range hosts {
-		isAsSlow := h.Bytes.Origin > 0 && lostOnLink(h, mid) >= enough*seconds && faster*workOf(h).origins <= mid.pace
+		isAsSlow := isFetcher(h) && lostOnLink(h, mid) >= enough*seconds && faster*workOf(h).origins <= mid.pace
 		if h.Host == node || isAsSlow {
 			nodes = append(nodes, h.Host)
 		}
@@ -255,13 +255,18 @@ func (e explainer) waitedForOrigin(seconds float64, hosts []Host, waitOf func(*v
 // isNegligibleShare reports whether some bytes are too few of those from the origin to show its speed, as for a probe or an index.
 func isNegligibleShare(bytes, all int64) bool { return bytes <= min(all/100, 1<<20) }
 
-// fetchersAmong returns the nodes that have fetched more than a negligible share from the origin.
-func fetchersAmong(hosts []Host) []Host {
+// fetcherTest returns a function that reports whether one of the hosts has fetched more than a negligible share from the origin.
+func fetcherTest(hosts []Host) (isFetcher func(Host) bool) {
 	var all int64
 	for _, h := range hosts {
 		all += h.Bytes.Origin
 	}
-	return slices.DeleteFunc(slices.Clone(hosts), func(h Host) bool { return isNegligibleShare(h.Bytes.Origin, all) })
+	return func(h Host) bool { return !isNegligibleShare(h.Bytes.Origin, all) }
+}
+
+func fetchersAmong(hosts []Host) []Host {
+	isFetcher := fetcherTest(hosts)
+	return slices.DeleteFunc(slices.Clone(hosts), func(h Host) bool { return !isFetcher(h) })
 }
 
 // medianWait returns the wait of the median node, or the shorter one if there are two. byNode must not be empty.

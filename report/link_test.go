@@ -363,3 +363,21 @@ func TestProbesDoNotHideTheOnlyFetchersSlowLink(t *testing.T) {
 		t.Errorf("%v, %+v", err, r.Delays)
 	}
 }
+
+// Two nodes got their data from a slow sender. One of them has also probed the registry, at the rate that latency allows for 4 kB.
+func TestAProbeDoesNotShowASlowLink(t *testing.T) {
+	stage, hosts := stageOf(6)
+	for i := range hosts {
+		r := &hosts[i].Records[0]
+		r.State.Bytes = control.Sources{Origin: 25e6, Peer: 75e6}
+		r.Work = control.Work{Origin: second / 4, Peer: second, Paced: 75e6}
+		if i >= 4 {
+			r.State.Bytes, r.Work = control.Sources{Peer: 100e6}, control.Work{Peer: 10 * second, Paced: 100e6}
+		}
+	}
+	probing := &hosts[5].Records[0]
+	probing.State.Bytes.Origin, probing.Work.Origin = 4096, second/100
+	if r, err := report.Of(stage, hosts, 0); err != nil || len(r.Delays) != 1 || r.Delays[0].Kind == report.CauseLink {
+		t.Errorf("%+v, %v", r.Delays, err)
+	}
+}

@@ -99,6 +99,7 @@ func abandonedSender(hosts []Host, seconds float64) string {
 // be the receiver's link. They must have used the origin too.
 func abandonedPeer(hosts []Host) (sender string, longest float64) {
 	var witnesses int
+	isFetcher := fetcherTest(hosts)
 	for _, h := range hosts {
 		isWitness := false
 		for _, late := range h.Late {
@@ -108,7 +109,7 @@ func abandonedPeer(hosts []Host) (sender string, longest float64) {
 			if sender != "" && late.Host != sender {
 				return "", 0
 			}
-			sender, longest, isWitness = late.Host, max(longest, late.Waited.Seconds()), h.Bytes.Origin > 0
+			sender, longest, isWitness = late.Host, max(longest, late.Waited.Seconds()), isFetcher(h)
 		}
 		if isWitness {
 			witnesses++
