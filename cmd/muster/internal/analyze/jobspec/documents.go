@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"io"
 	"math"
+	"regexp"
 	"slices"
 	"strconv"
 	"strings"
@@ -196,7 +197,40 @@ func (d *document) job() (*Job, error) {
 		return nil, err
 	}
 	spec.addTo(j)
+	j.skipNestedContainers(&d.Spec)
 	return j, nil
+}
+
+// pullsImage matches a command that fetches an image without starting it.
+var pullsImage = regexp.MustCompile(`\b(apptainer|singularity|docker|podman|muster)\s+(pull|build)\s|\benroot\s+import\s`)
+
+// skipNestedContainers notes the commands of pods that pull or start images by themselves.
+func (j *Job) skipNestedContainers(n *yaml.Node) {
+	words := map[string]string{} // by key
+	for i, child := range n.Content {
+		isValue := n.Kind == yaml.MappingNode && i%2 == 1
+		if isValue && slices.Contains([]string{"command", "args", "commands", "entrypoint"}, n.Content[i-1].Value) {
+			words[n.Content[i-1].Value] = wordsOf(child)
+		} else {
+			j.skipNestedContainers(child)
+		}
+	}
+	text := words["command"] + words["args"] + words["commands"] + words["entrypoint"]
+	if startsContainer.MatchString(text) || pullsImage.MatchString(text) {
+		j.skip("Images that a pod's own commands pull or start are not counted.")
+	}
+}
+
+// wordsOf returns all scalars in a node, each followed by a space.
+func wordsOf(n *yaml.Node) string {
+	var text strings.Builder
+	if n.Kind == yaml.ScalarNode {
+		text.WriteString(n.Value + " ")
+	}
+	for _, child := range n.Content {
+		text.WriteString(wordsOf(child))
+	}
+	return text.String()
 }
 
 type fluxResource struct {
