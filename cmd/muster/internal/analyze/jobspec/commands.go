@@ -16,7 +16,7 @@ var (
 	// inert programs never run their arguments.
 	inert = strings.Fields(`echo printf module ml spack which type test [ ls cd pushd mkdir rm chmod grep export`)
 	// unread programs start containers in ways that this package does not follow.
-	unread = strings.Fields(`shifterimg ch-run ch-image ch-convert cotainr udocker nextflow snakemake cwltool cromwell caper toil
+	unread = strings.Fields(`shifterimg ch-image ch-convert ch-tar2dir cotainr udocker nextflow snakemake cwltool cromwell caper toil
 		miniwdl toil-cwl-runner toil-wdl-runner sbatch qsub bsub`)
 	copiers     = strings.Fields(`cp mv ln rsync sbcast`)
 	downloaders = strings.Fields(`wget curl aws gsutil gcloud azcopy rclone s5cmd scp`)
@@ -48,6 +48,7 @@ type scriptReader struct {
 	scripts      []string  // other scripts that this script runs
 	named        []mention // words that look like images, in commands that were not understood
 	instances    []options // the options of each "flux batch" and "flux alloc" command
+	largestStep  int       // the most nodes that a step or a Flux job has asked for
 }
 
 func newScriptReader(j *Job, components []options) *scriptReader {
@@ -67,6 +68,9 @@ func newScriptReader(j *Job, components []options) *scriptReader {
 func (r *scriptReader) read(text string) error {
 	err := r.shell.commands(text, func(c command) { r.command(place{line: c.line, nodes: maxNodes}, c) })
 	r.adoptInstance()
+	if r.job.guessedNodes == 0 && !r.job.isHeterogeneous {
+		r.job.guessedNodes, r.job.guessReason = r.largestStep, "for its largest step"
+	}
 	r.countForeignUses()
 	r.noteUnfollowed()
 	for _, image := range r.job.Images {
@@ -154,6 +158,9 @@ func (r *scriptReader) programs(at, outer place, words []string) {
 			return
 		case mayBeProgram && name == "shifter":
 			r.shifter(at, words)
+			return
+		case mayBeProgram && name == "ch-run":
+			r.charliecloud(at, words)
 			return
 		case mayBeProgram && isEngine:
 			r.engine(at, name, words)
@@ -250,6 +257,7 @@ func (r *scriptReader) launch(at place, o options) place {
 	if err != nil {
 		n, at.assumption = 0, "the number of nodes is only known when the script runs; all are assumed"
 	}
+	r.largestStep = max(r.largestStep, n)
 	at.nodes, at.launched, at.job = cmp.Or(n, at.nodes), true, nil
 	r.job.skipDefinitions(o)
 	r.job.noteReadiness(o)

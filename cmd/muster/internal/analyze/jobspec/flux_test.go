@@ -85,3 +85,14 @@ func FuzzDirectiveWords(f *testing.F) {
 		}
 	})
 }
+
+func TestScriptWithoutDirectivesGetsItsLargestStep(t *testing.T) {
+	j, err := parse("#!/bin/sh\nflux run -N16 apptainer run a.sif\nflux run -N32 -n512 apptainer run b.sif", func(string) string { return "" })
+	if err != nil {
+		t.Fatal(err)
+	}
+	j.AssumeNodes()
+	if j.Nodes != 32 || len(j.Images) != 2 || j.Images[1].Nodes != 16 || !strings.Contains(strings.Join(j.Notes, " "), "assumes 32") {
+		t.Errorf("%+v", j)
+	}
+}

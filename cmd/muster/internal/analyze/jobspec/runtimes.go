@@ -40,6 +40,9 @@ var (
 		init interactive jupyter mpi nccl no-healthcheck no-hosts oom-kill-disable openmpi-pmi2 openmpi-pmix privileged publish-all
 		quiet read-only replace rm scratch ssh tty`}
 
+	charliecloudSyntax = runtimeSyntax{shortSwitches: "jqtvwW", switches: `abort-fatal ch-ssh env-no-expand home join no-home no-passwd
+		private-tmp quiet seccomp set-env set-env0 unsafe verbose write write-fake`}
+
 	// engines are the runtimes with Docker's command line, and the routes of their images.
 	engines = map[string]Route{
 		"docker": EachNodePulls, "nvidia-docker": EachNodePulls, "podman": EachNodePulls, "nerdctl": EachNodePulls,
@@ -66,6 +69,15 @@ func (r *scriptReader) shifter(at place, args []string) {
 		r.job.note("Shifter is assumed to set up the job's image on all nodes, although a command uses fewer.")
 	}
 	r.useIfAlone(at, "shifter", shifterSource(image))
+}
+
+// charliecloud counts the squashfs file or directory that ch-run starts. A name in Charliecloud's own storage is only noted.
+func (r *scriptReader) charliecloud(at place, args []string) {
+	var s source
+	if _, operands := charliecloudSyntax.parse(args); len(operands) > 0 && sourceOf(operands[0]).route == SharedFile {
+		s = r.trace(r.file(at, operands[0]))
+	}
+	r.useIfAlone(at, "ch-run", s)
 }
 
 // engine counts the image of a command such as "docker run".

@@ -167,7 +167,8 @@ func (sh *shell) assign(a *syntax.Assign, conditional bool) {
 	if len(value) <= maxWord {
 		sh.unused[a.Name.Value] = strings.Join(value, " ")
 	}
-	isChoice := conditional && !a.Append && old != nil && !slices.Equal(old, value)
+	addsWords := len(old) == 1 && len(value) == 1 && strings.HasPrefix(value[0], old[0]+" ") // as in A="$A -v"
+	isChoice := conditional && !a.Append && !addsWords && old != nil && !slices.Equal(old, value)
 	isOpenChoice := isChoice && !sh.takesLastChoice
 	if a.Index != nil || len(value) > maxWord || isOpenChoice {
 		value = []string{unknown}
