@@ -25,10 +25,11 @@ type Measurements struct {
 	links   memo.Map[string, *fetch.Link] // by registry
 	rates   memo.Map[Route, policy.Rate]
 	starved time.Time // until then
-
-	paused      time.Duration // see Paused
-	pausedUntil time.Time
+	pauses  []pause   // the latest ones, in order
 }
+
+// A pause is a period in which the process did not run.
+type pause struct{ from, until time.Time }
 
 // Link returns the estimate for a registry.
 func (m *Measurements) Link(registry string) *fetch.Link {
@@ -81,14 +82,19 @@ func (m *Measurements) Sleep(ctx context.Context, d time.Duration) (starved bool
 	return m.observe(due), nil
 }
 
-// minPause is more than a busy node's scheduler delays a process.
-const minPause = time.Second
+const (
+	minPause   = time.Second // more than a busy node's scheduler delays a process
+	keptPauses = 256
+)
 
-// Paused returns for how long the process has been seen not to run, as when it is stopped or swapped out.
-func (m *Measurements) Paused() time.Duration {
+// Paused returns for how much of a period the process has been seen not to run, as when it is stopped or swapped out.
+func (m *Measurements) Paused(from, until time.Time) (total time.Duration) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	return m.paused
+	for _, p := range m.pauses {
+		total += max(0, min(p.until.Sub(from), until.Sub(from))-max(p.from.Sub(from), 0))
+	}
+	return total
 }
 
 // observe measures how long after due this process has handled some I/O events.
@@ -100,8 +106,11 @@ func (m *Measurements) observe(due time.Time) (starved bool) {
 	if now.Sub(due) >= policy.StarvedLag {
 		m.starved = now.Add(policy.StarvedFor)
 	}
-	if late := min(now.Sub(due), now.Sub(m.pausedUntil)); late >= minPause { // several sleepers may notice the same pause
-		m.paused, m.pausedUntil = m.paused+late, now
+	if n := len(m.pauses); n > 0 && due.Before(m.pauses[n-1].until) { // several sleepers may notice the same pause
+		due = m.pauses[n-1].until
+	}
+	if now.Sub(due) >= minPause {
+		m.pauses = append(m.pauses[max(0, len(m.pauses)+1-keptPauses):], pause{due, now})
 	}
 	return now.Before(m.starved)
 }

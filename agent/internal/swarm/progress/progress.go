@@ -37,24 +37,23 @@ type Tracker struct {
 
 	firstByte sync.Once
 	written   func() (time.Duration, int64)
-	paused    func() time.Duration
+	paused    func(from, until time.Time) time.Duration
 	baseline  usage
 
-	mu                  sync.Mutex
-	state               control.HostState
-	version             int
-	waits               waitLog
-	changed             await.Signal
-	work                *control.Work               // set when the job becomes ready or fails
-	busyUntilReady      time.Duration               // the value of RegistryBusy when the job became ready
-	followedUntilReady  time.Duration               // likewise, of Following
-	peersUntilReady     map[string]control.PeerWork // likewise, of PeerPace
-	pausedUntilComplete time.Duration
+	mu                 sync.Mutex
+	state              control.HostState
+	version            int
+	waits              waitLog
+	changed            await.Signal
+	work               *control.Work               // set when the job becomes ready or fails
+	busyUntilReady     time.Duration               // the value of RegistryBusy when the job became ready
+	followedUntilReady time.Duration               // likewise, of Following
+	peersUntilReady    map[string]control.PeerWork // likewise, of PeerPace
 }
 
-// New starts the clock. written returns the node's total cache write time and bytes, and paused the total time in which its
+// New starts the clock. written returns the node's total cache write time and bytes, and paused the part of a period in which its
 // agent has not run.
-func New(node string, written func() (time.Duration, int64), paused func() time.Duration) *Tracker {
+func New(node string, written func() (time.Duration, int64), paused func(from, until time.Time) time.Duration) *Tracker {
 	t := &Tracker{Began: time.Now(), written: written, paused: paused, state: control.HostState{Host: node, Phase: control.PhaseWaiting}}
 	t.baseline = t.usage()
 	return t
@@ -106,9 +105,6 @@ func (t *Tracker) Reach(r, want control.Ready) (finished bool) {
 	work := t.measure()
 	t.Update(func(s *control.HostState) {
 		now := time.Since(t.Began)
-		if s.Ready != control.Complete {
-			t.pausedUntilComplete = work.Paused
-		}
 		if Satisfies(r, s.Ready) {
 			s.Ready = r
 		}
@@ -193,7 +189,12 @@ func (t *Tracker) Waits() control.Waits {
 	if t.waits.reads == 0 && t.state.Phase != control.PhaseDone {
 		return control.Waits{}
 	}
-	work := t.waits.work.limit(t.workForReads(), t.waits.reads)
+	work := t.workForReads()
+	if t.waits.reads >= minExplainedReads {
+		work = t.waits.work.limit(work, t.waits.reads, t.pausedDuring)
+	} else if t.work != nil { // the node may still have delayed the others
+		work.Paused = t.pausedWhileFetching()
+	}
 	return control.Waits{
 		Reads: t.waits.reads, Origin: t.RegistryBusy.Elapsed() - t.busyUntilReady,
 		Following: t.Following.Elapsed() - t.followedUntilReady, Work: work,
@@ -207,18 +208,20 @@ func (t *Tracker) workForReads() control.Work {
 	if t.waits.reads > 0 {
 		work.SlowestPeer = t.PeerPace.slowestPeer(t.peersUntilReady)
 	}
-	if t.work != nil {
-		work.Paused = max(0, t.pausedWhileFetching()-t.work.Paused)
-	}
 	return work
 }
 
-// pausedWhileFetching leaves out pauses after the download, which no read has waited for. It requires t.mu.
+// pausedWhileFetching returns the pauses between the start and the end of the download. It requires t.mu.
 func (t *Tracker) pausedWhileFetching() time.Duration {
-	if t.state.Ready == control.Complete {
-		return t.pausedUntilComplete
+	end, isComplete := t.state.At(control.PointReady + string(control.Complete))
+	if !isComplete {
+		end = time.Since(t.Began)
 	}
-	return t.paused() - t.baseline.paused
+	return t.pausedDuring(period{Start: int64(t.state.Took), End: int64(end)})
+}
+
+func (t *Tracker) pausedDuring(p period) time.Duration {
+	return t.paused(t.Began.Add(time.Duration(p.Start)), t.Began.Add(time.Duration(p.End)))
 }
 
 func (t *Tracker) downtime() time.Duration {
@@ -232,14 +235,13 @@ func (t *Tracker) networkWork() control.Work {
 
 // usage is a sample of the node's cumulative counters.
 type usage struct {
-	write, paused     time.Duration
+	write             time.Duration
 	written           int64
 	busy, iowait, all float64 // CPU seconds since boot
 }
 
 func (t *Tracker) usage() (u usage) {
 	u.write, u.written = t.written()
-	u.paused = t.paused()
 	if proc, err := procfs.NewDefaultFS(); err == nil {
 		stat, _ := proc.Stat()
 		c := stat.CPUTotal // guest time is included in User and Nice
@@ -253,7 +255,7 @@ func (t *Tracker) measure() control.Work {
 	now, then := t.usage(), t.baseline
 	w := t.networkWork()
 	w.Write, w.Written = now.write-then.write, now.written-then.written
-	w.Paused, w.SlowestPeer = now.paused-then.paused, t.PeerPace.slowestPeer(nil)
+	w.Paused, w.SlowestPeer = t.paused(t.Began, time.Now()), t.PeerPace.slowestPeer(nil)
 	if all := now.all - then.all; all > 0 {
 		w.Busy, w.IOWait = min(1, (now.busy-then.busy)/all), (now.iowait-then.iowait)/all
 	}

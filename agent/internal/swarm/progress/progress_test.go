@@ -67,17 +67,39 @@ func TestFailureWakesWatchersAndIsFinal(t *testing.T) {
 	}
 }
 
-func neverPaused() time.Duration { return 0 }
+func neverPaused(_, _ time.Time) time.Duration { return 0 }
+
+// pauses has each second in which an agent did not run.
+type pauses []time.Time
+
+func (p *pauses) sleep(d time.Duration) {
+	for range d / time.Second {
+		*p = append(*p, time.Now())
+		time.Sleep(time.Second)
+	}
+}
+
+func (p *pauses) between(from, until time.Time) (total time.Duration) {
+	for _, second := range *p {
+		if !second.Before(from) && second.Before(until) {
+			total += time.Second
+		}
+	}
+	return total
+}
 
 func TestOnlyPausesDuringTheDownloadCount(t *testing.T) {
-	paused := time.Hour // before the job
-	p := New("node", func() (time.Duration, int64) { return 0, 0 }, func() time.Duration { return paused })
-	paused += time.Second
-	p.Reach(control.Mounted, control.Mounted)
-	paused += 2 * time.Second
-	p.Reach(control.Complete, control.Mounted)
-	paused += time.Minute
-	if start, reads := p.Work().Paused, p.Waits().Work.Paused; start != time.Second || reads != 2*time.Second {
-		t.Errorf("%v until the mount, and %v after it", start, reads)
-	}
+	synctest.Test(t, func(t *testing.T) {
+		var paused pauses
+		paused.sleep(time.Hour) // before the job
+		p := New("node", func() (time.Duration, int64) { return 0, 0 }, paused.between)
+		paused.sleep(time.Second)
+		p.Reach(control.Mounted, control.Mounted)
+		paused.sleep(2 * time.Second)
+		p.Reach(control.Complete, control.Mounted)
+		paused.sleep(time.Minute)
+		if start, reads := p.Work().Paused, p.Waits().Work.Paused; start != time.Second || reads != 2*time.Second {
+			t.Errorf("%v until the mount, and %v after it", start, reads)
+		}
+	})
 }

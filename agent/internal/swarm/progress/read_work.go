@@ -4,38 +4,60 @@ import (
 	"time"
 
 	"github.com/muster-hpc/muster/agent/control"
+	"github.com/muster-hpc/muster/internal/interval"
+	"github.com/muster-hpc/muster/ztoc"
 )
 
-// minExplainedReads is the shortest wait of reads for which reports name a source.
-const minExplainedReads = time.Second
+const (
+	minExplainedReads = time.Second // the shortest wait of reads for which reports name a source
+	keptReadPeriods   = 256
+)
 
-// readWork separates what may have delayed reads from the rest of a download. It is sampled only when reads report a wait, so it counts as
-// much of a pause, or of a wait for peers, as can have overlapped them.
+// A period is in nanoseconds since Tracker.Began.
+type period = ztoc.Range
+
+// readWork separates what may have delayed reads from the rest of a download.
 type readWork struct {
-	last         control.Work  // the totals at the last report
-	paused, peer time.Duration // the parts of those totals that may have overlapped reads
-	unclaimed    time.Duration // the part of a pause that later waits may still have overlapped
+	periods       []period      // the latest in which reads have waited; a pause may be noticed only after their report
+	pausedEarlier time.Duration // during the periods before those
+
+	last control.Work  // the totals at the last report
+	peer time.Duration // the part of last.Peer that may have overlapped reads
 }
 
-// add takes the totals after reads have waited for some time, until a while ago.
-func (r *readWork) add(totals control.Work, waited, ago time.Duration) {
-	// A pause holds up the reports of several waits, which then arrive together.
-	pause := r.unclaimed + max(totals.Paused-r.last.Paused, 0)
-	overlap := min(max(pause-ago, 0), waited)
-	r.paused, r.unclaimed = r.paused+overlap, min(pause-overlap, ago)
-	r.peer += min(totals.Peer-r.last.Peer, waited+ago)
+// addPeriod notes when reads have waited.
+func (r *readWork) addPeriod(p period, pausedDuring func(period) time.Duration) {
+	r.periods = interval.Union(append(r.periods, p))
+	if len(r.periods) > keptReadPeriods {
+		r.pausedEarlier, r.periods = r.pausedEarlier+pausedDuring(r.periods[0]), r.periods[1:]
+	}
+}
+
+// addTotals takes the totals, of which the reads can have overlapped only the latest time.
+func (r *readWork) addTotals(totals control.Work, latest time.Duration) {
+	r.peer += min(totals.Peer-r.last.Peer, latest)
 	r.last = totals
 }
 
 // limit removes from a download's totals what cannot explain the waits of its reads.
-func (r *readWork) limit(totals control.Work, reads time.Duration) control.Work {
-	if reads < minExplainedReads { // the node may still have delayed the others
-		return totals
+func (r *readWork) limit(totals control.Work, reads time.Duration, pausedDuring func(period) time.Duration) control.Work {
+	totals.Paused = r.pausedEarlier
+	for _, p := range r.periods {
+		totals.Paused += pausedDuring(p)
 	}
-	totals.Paused = r.paused
 	if r.peer < reads/4 { // otherwise reports need the totals, to compare them with those of other nodes
-		totals.Peer, totals.Paced, totals.SlowestPeer = r.peer, r.last.Paced, r.last.SlowestPeer
-		totals.SlowestPeer.Waited = min(totals.SlowestPeer.Waited, r.peer)
+		slowest := r.last.SlowestPeer
+		slowest.Bytes, slowest.Waited = atSameRate(slowest.Bytes, slowest.Waited, r.peer)
+		totals.Paced, totals.Peer = atSameRate(r.last.Paced, r.last.Peer, r.peer)
+		totals.SlowestPeer = slowest
 	}
 	return totals
+}
+
+// atSameRate shortens a transfer to at most some time.
+func atSameRate(bytes int64, took, most time.Duration) (int64, time.Duration) {
+	if took <= most {
+		return bytes, took
+	}
+	return int64(float64(bytes) * most.Seconds() / took.Seconds()), most
 }

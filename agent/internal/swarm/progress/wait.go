@@ -186,7 +186,8 @@ func (t *Tracker) AddReadWait(metric *telemetry.Waiting, length time.Duration, e
 	}
 	w.reads, w.lastRead = w.reads+added, now
 	if added > 0 {
-		w.work.add(t.workForReads(), added, time.Since(ended))
+		w.work.addPeriod(period{Start: int64(end - length), End: int64(end)}, t.pausedDuring)
+		w.work.addTotals(t.workForReads(), added+time.Since(ended))
 	}
 	metric.Add(&w.readAccount, length, ended)
 	return added

@@ -126,18 +126,17 @@ func TestDowntimeOfAPrefetchIsNotTheJobs(t *testing.T) {
 // The download goes on after the reads. Their last report arrives only after the second pause.
 func TestWhatSlowsAfterTheReadsDoesNotExplainThem(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		var paused time.Duration
-		p := New("node", func() (time.Duration, int64) { return 0, 0 }, func() time.Duration { return paused })
+		var paused pauses
+		p := New("node", func() (time.Duration, int64) { return 0, 0 }, paused.between)
 		p.Reach(control.Mounted, control.Mounted)
-		time.Sleep(5 * time.Second)
-		paused += 3 * time.Second
+		time.Sleep(2 * time.Second)
+		paused.sleep(3 * time.Second)
 		p.PeerPace.add(1000, time.Second)
 		ended := time.Now()
-		time.Sleep(7 * time.Second)
-		paused += 7 * time.Second
+		paused.sleep(7 * time.Second)
 		p.AddReadWait(new(telemetry.Waiting), 5*time.Second, ended)
-		time.Sleep(time.Minute)
-		paused += 20 * time.Second
+		time.Sleep(40 * time.Second)
+		paused.sleep(20 * time.Second)
 		p.PeerPace.add(1000, 30*time.Second)
 		if w := p.Waits().Work; w.Paused != 3*time.Second || w.Peer != time.Second || w.Paced != 1000 {
 			t.Errorf("%+v", w)
@@ -155,10 +154,11 @@ func TestWhatSlowsAfterTheReadsDoesNotExplainThem(t *testing.T) {
 // Reads wait from second 10 to 16. A mount reports each second of that, but not while the agent is paused.
 func TestOnlyAFaultDuringTheReadsExplainsThem(t *testing.T) {
 	const s = time.Second
-	for from, want := range map[int]time.Duration{2: s, 11: 4 * s} { // the first report cannot tell when its second's pause was
+	// The first report cannot tell when the node has waited for peers.
+	for from, want := range map[int]control.Work{2: {Peer: s, Paced: 1000}, 11: {Paused: 4 * s, Peer: 4 * s, Paced: 4000}} {
 		synctest.Test(t, func(t *testing.T) {
-			var paused time.Duration
-			p := New("node", func() (time.Duration, int64) { return 0, 0 }, func() time.Duration { return paused })
+			var paused pauses
+			p := New("node", func() (time.Duration, int64) { return 0, 0 }, paused.between)
 			p.Reach(control.Mounted, control.Mounted)
 			var unreported []time.Time
 			for second := range 16 {
@@ -167,7 +167,7 @@ func TestOnlyAFaultDuringTheReadsExplainsThem(t *testing.T) {
 					unreported = append(unreported, time.Now())
 				}
 				if second >= from && second < from+4 {
-					paused += s
+					paused = append(paused, time.Now().Add(-s))
 					p.PeerPace.add(1000, s)
 					continue
 				}
@@ -176,9 +176,29 @@ func TestOnlyAFaultDuringTheReadsExplainsThem(t *testing.T) {
 				}
 				unreported = nil
 			}
-			if w := p.Waits().Work; w.Paused != want || w.Peer != want {
+			if w := p.Waits().Work; w.Paused != want.Paused || w.Peer != want.Peer || w.Paced != want.Paced {
 				t.Errorf("a fault from second %d: %+v", from, w)
 			}
 		})
 	}
+}
+
+// An agent that continues may get the reports that it has held up before it notices its pause.
+func TestPauseThatIsNoticedAfterTheReports(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var noticed, unnoticed pauses
+		p := New("node", func() (time.Duration, int64) { return 0, 0 }, noticed.between)
+		p.Reach(control.Mounted, control.Mounted)
+		for range 2 * keptReadPeriods {
+			noticed.sleep(time.Second)
+			p.AddReadWait(new(telemetry.Waiting), time.Second, time.Now())
+			noticed.sleep(time.Second) // no read waits
+		}
+		unnoticed.sleep(10 * time.Second)
+		p.AddReadWait(new(telemetry.Waiting), 10*time.Second, time.Now())
+		noticed = append(noticed, unnoticed...)
+		if got := p.Waits().Work.Paused; got != (2*keptReadPeriods+10)*time.Second {
+			t.Errorf("the reads have waited %v for a paused agent", got)
+		}
+	})
 }
