@@ -253,7 +253,7 @@ func (e explainer) waitedForOrigin(seconds float64, hosts []Host, waitOf func(*v
 }
 
 // isNegligibleShare reports whether some bytes are too few of those from the origin to show its speed, as for a probe or an index.
-func isNegligibleShare(bytes, all int64) bool { return bytes <= min(all/100, 1<<20) }
+func isNegligibleShare(bytes, all int64) bool { return bytes <= min(max(all/100, 64<<10), 1<<20) }
 
 // fetcherTest returns a function that reports whether one of the hosts has fetched more than a negligible share from the origin.
 func fetcherTest(hosts []Host) (isFetcher func(Host) bool) {

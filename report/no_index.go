@@ -40,7 +40,7 @@ func (e explainer) withoutIndex(image string, seconds float64) Delay {
 	switch {
 	case !isTooLong && slices.ContainsFunc(e.indexers(), func(v *visit) bool { return measured(v.Record).NoSeekPoints }):
 		d.Cause = "the image's compression has no seek points for a layer index" + effect
-		d.Remedy = "run '" + copyAsChunked(image) + "' and use that copy, or " + e.by.prestage(image)
+		d.Remedy = "with skopeo 1.22 or later, run '" + copyAsChunked(image) + "' and use that copy, or " + e.by.prestage(image)
 	case slices.ContainsFunc(e.indexers(), func(v *visit) bool { return strings.Contains(v.State.Fallback, failedLookup) }):
 		d.Cause = "the lookup of the image's layer index failed" + effect
 		d.Remedy = "see the note on that lookup, or " + e.by.prestage(image)

@@ -324,7 +324,7 @@ func TestNoIndexIsAdvisedForLayersThatCannotHaveOne(t *testing.T) {
 			c.StartWait.Unindexed, c.StartWait.NoSeekPoints = repository+suffix, true
 			c.State.Phases = []control.Phase{{Name: control.PointResolved}}
 		})[0]
-		command := "run 'skopeo copy --all --format oci --dest-compress-format zstd:chunked --dest-force-compress-format " +
+		command := "with skopeo 1.22 or later, run 'skopeo copy --all --format oci --dest-compress-format zstd:chunked --dest-force-compress-format " +
 			"docker://" + repository + want[0] + " docker://" + repository + want[1] + "'"
 		if len(r.Delays) != 1 || !strings.HasPrefix(r.Delays[0].Remedy, command) {
 			t.Errorf("%+v", r.Delays)
