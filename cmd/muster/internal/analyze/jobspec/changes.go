@@ -147,13 +147,13 @@ func hasStepOptions(value string) bool {
 	has := func(option string) bool {
 		return strings.HasPrefix(value, option) || strings.Contains(value, " "+option)
 	}
-	return slices.ContainsFunc([]string{"-N", "-n", "--nodes", "--ntasks", "--nodelist", "--image", "--container-image"}, has)
+	return slices.ContainsFunc([]string{"-N", "-n", "--nodes", "--ntasks", "--nodelist", "-w", "--het-group", "--test-only", "--image", "--container-image"}, has)
 }
 
 // doubts holds the conditional assignments that are assumed to happen. Both maps give a variable's line.
 type doubts struct {
 	assigned map[string]uint
-	decisive map[string]uint // Without these assignments, a default would apply, or a step would lack options.
+	decisive map[string]uint // Without these assignments, a default would apply, or a step would lack options or an image.
 }
 
 func newDoubts() *doubts { return &doubts{map[string]uint{}, map[string]uint{}} }
@@ -173,7 +173,9 @@ func (d *doubts) expand(p *syntax.ParamExp, value string) {
 		return
 	}
 	hasDefault := p.Exp != nil && p.Exp.Word != nil && !isEdit(p)
-	if hasDefault || hasStepOptions(value) {
+	words := strings.Fields(value)
+	listsImage := len(words) > 1 && slices.ContainsFunc(words, mayBeImage)
+	if hasDefault || listsImage || hasStepOptions(value) {
 		d.decisive[p.Param.Value] = line
 	}
 }

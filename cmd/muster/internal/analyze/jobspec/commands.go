@@ -25,7 +25,7 @@ var (
 	quotingPrograms = strings.Fields(`ssh pdsh clush parallel`)
 	shells          = strings.Fields(`sh bash dash ksh zsh`)
 
-	startsContainer = regexp.MustCompile(`\b(apptainer|singularity)\s.*\b(exec|run|shell|start)\s|\b(docker|podman(-hpc)?|enroot)\s+(run|start)\s|\bsrun\s.*--(container-)?image\b|\bmuster(\.image=|=\S*\{|\s+run\s)`)
+	startsContainer = regexp.MustCompile(`\b(apptainer|singularity)\s.*\b(exec|run|shell|start)\s|\b(docker|podman(-hpc)?|enroot)\s+(run|start)\s|\bch-run\s|\bsrun\s.*--(container-)?image\b|\bmuster(\.image=|=\S*\{|\s+run\s)`)
 	shellCommand    = regexp.MustCompile(`^-[a-z]*c[a-z]*$`)
 )
 
@@ -48,7 +48,9 @@ type scriptReader struct {
 	scripts      []string  // other scripts that this script runs
 	named        []mention // words that look like images, in commands that were not understood
 	instances    []options // the options of each "flux batch" and "flux alloc" command
-	largestStep  int       // the most nodes that a step or a Flux job has asked for
+	largestStep  int       // the most nodes that a step or a Flux job has asked for; maxNodes if one has not said
+
+	convertsForCharliecloud bool
 }
 
 func newScriptReader(j *Job, components []options) *scriptReader {
@@ -68,10 +70,8 @@ func newScriptReader(j *Job, components []options) *scriptReader {
 func (r *scriptReader) read(text string) error {
 	err := r.shell.commands(text, func(c command) { r.command(place{line: c.line, nodes: maxNodes}, c) })
 	r.adoptInstance()
-	if r.job.guessedNodes == 0 && !r.job.isHeterogeneous {
-		r.job.guessedNodes, r.job.guessReason = r.largestStep, "for its largest step"
-	}
 	r.countForeignUses()
+	r.guessNodesFromSteps(text)
 	r.noteUnfollowed()
 	for _, image := range r.job.Images {
 		if image.isPulled && !image.isStarted {
@@ -257,7 +257,7 @@ func (r *scriptReader) launch(at place, o options) place {
 	if err != nil {
 		n, at.assumption = 0, "the number of nodes is only known when the script runs; all are assumed"
 	}
-	r.largestStep = max(r.largestStep, n)
+	r.largestStep = max(r.largestStep, cmp.Or(n, maxNodes))
 	at.nodes, at.launched, at.job = cmp.Or(n, at.nodes), true, nil
 	r.job.skipDefinitions(o)
 	r.job.noteReadiness(o)

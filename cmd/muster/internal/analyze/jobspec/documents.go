@@ -224,12 +224,16 @@ func (j *Job) skipNestedContainers(n *yaml.Node) {
 // wordsOf returns all scalars in a node, each followed by a space.
 func wordsOf(n *yaml.Node) string {
 	var text strings.Builder
-	if n.Kind == yaml.ScalarNode {
-		text.WriteString(n.Value + " ")
+	var add func(*yaml.Node)
+	add = func(n *yaml.Node) {
+		if n.Kind == yaml.ScalarNode {
+			text.WriteString(n.Value + " ")
+		}
+		for _, child := range n.Content {
+			add(child)
+		}
 	}
-	for _, child := range n.Content {
-		text.WriteString(wordsOf(child))
-	}
+	add(n)
 	return text.String()
 }
 

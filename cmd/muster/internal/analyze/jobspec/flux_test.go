@@ -86,13 +86,22 @@ func FuzzDirectiveWords(f *testing.F) {
 	})
 }
 
-func TestScriptWithoutDirectivesGetsItsLargestStep(t *testing.T) {
-	j, err := parse("#!/bin/sh\nflux run -N16 apptainer run a.sif\nflux run -N32 -n512 apptainer run b.sif", func(string) string { return "" })
-	if err != nil {
-		t.Fatal(err)
-	}
-	j.AssumeNodes()
-	if j.Nodes != 32 || len(j.Images) != 2 || j.Images[1].Nodes != 16 || !strings.Contains(strings.Join(j.Notes, " "), "assumes 32") {
-		t.Errorf("%+v", j)
+func TestScriptWithoutDirectivesGetsTheNodesOfItsSteps(t *testing.T) {
+	for script, want := range map[string]int{
+		"flux run -N16 apptainer run a.sif\nflux run -N32 -n512 apptainer run b.sif": 32,
+		"flux submit -N4 --cc=1-8 apptainer run a.sif":                               32,
+		"srun -n1 prepare\nsrun -n512 apptainer run a.sif":                           0,
+		"srun -N1 prepare\nsrun -N$NODES apptainer run a.sif":                        0,
+		"srun -N1 prepare\nmpirun apptainer run a.sif":                               0,
+		"#PBS -l select=8\nsrun -N2 apptainer run a.sif":                             0,
+	} {
+		j, err := parse("#!/bin/sh\n"+script, func(string) string { return "" })
+		if err != nil {
+			t.Fatal(err)
+		}
+		j.AssumeNodes()
+		if isNoted := strings.Contains(strings.Join(j.Notes, " "), "muster assumes"); j.Nodes != want || isNoted != (want > 0) {
+			t.Errorf("%s: %+v", script, j)
+		}
 	}
 }

@@ -119,7 +119,7 @@ func launcherOptions(args []string) []string {
 	isRuntime := func(arg string) bool {
 		name := path.Base(arg)
 		_, isEngine := engines[name]
-		return isEngine || slices.Contains(shells, name) || slices.Contains(strings.Fields("apptainer singularity muster enroot shifter"), name)
+		return isEngine || slices.Contains(shells, name) || slices.Contains(strings.Fields("apptainer singularity muster enroot shifter ch-run"), name)
 	}
 	if i := slices.IndexFunc(args, isRuntime); i >= 0 {
 		return args[:i]
@@ -290,6 +290,18 @@ func (o options) guessNodes() (nodes int, reason string) {
 	}
 	perNode := max(1, assumedCPUs/max(1, cpus)) // a task cannot span nodes
 	return int((tasks + perNode - 1) / perNode), "for its tasks on nodes with " + strconv.Itoa(assumedCPUs) + " CPUs"
+}
+
+// guessNodesFromSteps gives a script without directives the nodes that its steps need, if each of them has a node count.
+func (r *scriptReader) guessNodesFromSteps(text string) {
+	j, nodes := r.job, r.largestStep
+	for _, image := range j.Images { // steps may run side by side
+		nodes = max(nodes, image.Nodes)
+	}
+	hasDirectives := j.guessedNodes > 0 || isForOtherThanFlux(text)
+	if !hasDirectives && r.largestStep > 0 && nodes < maxNodes {
+		j.guessedNodes, j.guessReason = nodes, "for its steps"
+	}
 }
 
 // gpuCount reads [TYPE:]COUNT. It returns 0 for anything else.

@@ -6,6 +6,8 @@ import (
 	"regexp"
 	"slices"
 	"strings"
+
+	"github.com/muster-hpc/muster/agent/origin"
 )
 
 // A runtimeSyntax lists the options of a container runtime that take no value.
@@ -71,11 +73,16 @@ func (r *scriptReader) shifter(at place, args []string) {
 	r.useIfAlone(at, "shifter", shifterSource(image))
 }
 
-// charliecloud counts the squashfs file or directory that ch-run starts. A name in Charliecloud's own storage is only noted.
+// charliecloud counts the squashfs file or directory that ch-run starts. One that the script may create is only noted.
 func (r *scriptReader) charliecloud(at place, args []string) {
 	var s source
-	if _, operands := charliecloudSyntax.parse(args); len(operands) > 0 && sourceOf(operands[0]).route == SharedFile {
-		s = r.trace(r.file(at, operands[0]))
+	_, operands := charliecloudSyntax.parse(args)
+	if len(operands) > 0 && sourceOf(operands[0]).route == SharedFile && !r.convertsForCharliecloud {
+		file := r.file(at, operands[0])
+		isNamedFile := origin.HasImageExtension(file) && !strings.Contains(file, "$")
+		if isNamedFile || r.exists(file) {
+			s = r.trace(file)
+		}
 	}
 	r.useIfAlone(at, "ch-run", s)
 }

@@ -47,6 +47,7 @@ func (r *scriptReader) otherWord(at place, word string, isProgram bool) {
 	switch {
 	case slices.Contains(unread, word) || isProgram && slices.Contains(unread, path.Base(word)):
 		r.skipProgram(at, path.Base(word))
+		r.convertsForCharliecloud = r.convertsForCharliecloud || strings.HasPrefix(path.Base(word), "ch-")
 	case cromwellJar.MatchString(word):
 		r.skipProgram(at, "Cromwell")
 	case startsContainer.MatchString(word):
