@@ -12,14 +12,14 @@ import (
 
 // bottleneck returns what a transfer has measurably waited for.
 func (e explainer) bottleneck(seconds float64) (_ Delay, found bool) {
-	writer := slices.MaxFunc(e.run, func(a, b *visit) int { return cmp.Compare(a.Work.Write, b.Work.Write) })
+	writer := slices.MaxFunc(e.run, func(a, b *visit) int { return cmp.Compare(onDisk(a.Work), onDisk(b.Work)) })
 	behindLink := slowLink(e.r.Hosts, seconds)
 	fetcher, isFetcherSlow := slowSoleFetcher(e.r.Hosts, seconds)
 	allLinks, sender := areLinksSlow(e.r.Hosts, seconds), slowSender(untilReady(e.r.Hosts), seconds)
 	switch paused := pausedAgent(e.r.Hosts, seconds); {
 	case paused != "":
 		return pausedAgentDelay(paused), true
-	case writer.Work.Write.Seconds() >= enough*seconds:
+	case onDisk(writer.Work) >= enough*seconds:
 		return Delay{Kind: CauseDisk, Cause: slowDiskCause(writer.State.Host), Remedy: remedies[CauseDisk]}, true
 	case sender != "":
 		return Delay{Kind: CauseLink, Cause: slowSenderCause(sender), Remedy: e.by.aboutNode(CauseLink, sender)}, true

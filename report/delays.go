@@ -95,7 +95,7 @@ func (e explainer) lateStart() []Delay {
 		return v.State.Host == last.Host && strings.Contains(v.State.Fallback, failedAgent)
 	})
 	waitedElsewhere = waitedElsewhere || e.waitedInOtherStages(last) >= enough*last.Start
-	hasAsked := slices.ContainsFunc(e.run, func(v *visit) bool { return v.State.Host == last.Host && v.asked })
+	hasAsked := slices.ContainsFunc(e.run, func(v *visit) bool { return v.State.Host == last.Host && v.asked && !e.r.missedFirstStep(v) })
 	if isExplained || waitedElsewhere || !hasAsked || last.Start < max(slowStart, delayShare*e.r.Makespan) {
 		return nil
 	}
@@ -158,7 +158,7 @@ func (e explainer) start() (all []Delay) {
 				d = pausedAgentDelay(node)
 			}
 			// The writes are not timed by phase, so they must exceed what the other phases could account for.
-			if v := e.longest; d.Kind == CauseUnknown && v.Work.Write.Seconds() >= total-enough*seconds {
+			if v := e.longest; d.Kind == CauseUnknown && onDisk(v.Work) >= total-enough*seconds {
 				d = Delay{Kind: CauseDisk, Cause: slowDiskCause(v.State.Host), Remedy: remedies[CauseDisk]}
 			}
 			d.Phase, d.Seconds = cmp.Or(d.Phase, phase), seconds
@@ -318,6 +318,9 @@ func (e explainer) resolving(seconds float64) Delay {
 	isLookup := func(p control.Phase) bool { return p.Name == control.PartResolve && p.End > p.Start }
 	if e.by.agentless || slices.ContainsFunc(measured(e.longest.Record).Spans, isLookup) { // only agents record failed requests
 		cause += ", or unavailable"
+	} else { // one node asks for all, also for the index
+		resolver := slices.MaxFunc(e.witnesses(), func(a, b *visit) int { return cmp.Compare(measured(a.Record).Resolving, measured(b.Record).Resolving) })
+		cause += ", unless the link of node " + resolver.State.Host + " was slow"
 	}
 	return Delay{Kind: CauseOrigin, Cause: cause, Remedy: slowSourceRemedy(source)}
 }

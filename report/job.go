@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/muster-hpc/muster/agent/control"
+	"github.com/muster-hpc/muster/jobhooks/hostlist"
 )
 
 // Of makes the report of a job's only stage. See [OfJob].
@@ -62,6 +63,7 @@ func OfJob(stages []control.Record, answers []control.HostRecords, price float64
 		r.foldNotesOnSilentNodes()
 		r.addUnasked(others)
 		r.noteIncompleteRuns(others)
+		r.noteMissedFirstStep(latest)
 		r.sum(latest, others, price)
 		r.explain(routeOf(stage, latest), latest, others, ofImage[latest[0].Image])
 		all = append(all, r)
@@ -167,6 +169,25 @@ func (r *Report) noteIncompleteRuns(others []*visit) {
 	}
 	if slices.ContainsFunc(runsOf(earlier), isIncomplete) {
 		r.Notes = append(r.Notes, "the total may be too low: a node has no record of an earlier run, as when its agent was down")
+	}
+}
+
+// missedFirstStep reports whether a node has first waited in another step than the one that began the run.
+func (r *Report) missedFirstStep(v *visit) bool {
+	isLate := time.Duration(v.start-instant(r.Began)).Seconds() >= slowStart
+	return v.asked && isLate && r.Step != "" && v.Step != "" && v.Step != r.Step
+}
+
+func (r *Report) noteMissedFirstStep(run []*visit) {
+	var nodes []string
+	for _, v := range run {
+		if r.missedFirstStep(v) {
+			nodes = append(nodes, v.State.Host)
+		}
+	}
+	if len(nodes) > 0 {
+		r.Notes = append(r.Notes, fmt.Sprintf("step %s has no record on %s; if it has waited there for an agent that did not respond, the total is too low",
+			r.Step, hostlist.Fold(nodes)))
 	}
 }
 

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/muster-hpc/muster/agent/control"
+	"github.com/muster-hpc/muster/internal/interval"
 )
 
 // Reads says how long a job's programs waited for data after the image was mounted. The makespan does not include that.
@@ -75,8 +76,12 @@ func (e explainer) readSource() string {
 		return v.State.Host == longest.Host && v.originWaitOfReads() >= enough*r.Reads.Seconds
 	})
 	waitedAlone := e.waitedAloneInReads()
-	followed := !isOriginFast &&
-		e.waitedForOrigin(r.Reads.Seconds, e.hostsDuringReads(), func(v *visit) float64 { return (v.Waits.Origin + v.Waits.Following).Seconds() })
+	// Reads may have waited for a node that was still starting, so the origin must explain all of that time, and not only half.
+	toExplain := r.Reads.Seconds + e.readsDuringStarts()
+	// A wait for another job's download says something about the origin only if that download has brought most of the data.
+	fetchedLittle := float64(r.Bytes.Origin) < enough*float64(longest.Bytes.Origin+longest.Bytes.Peer)
+	followed := !isOriginFast && fetchedLittle &&
+		e.waitedForOrigin(toExplain, e.hostsDuringReads(), func(v *visit) float64 { return (v.Waits.Origin + v.Waits.Following).Seconds() })
 	switch {
 	case paused != "":
 		return sourcePaused + paused
@@ -94,7 +99,7 @@ func (e explainer) readSource() string {
 		return sourceLink + behindLink
 	case mayBeOwnLink && behindLink == "":
 		return sourceUnknown
-	case !isOriginFast && e.waitedForOrigin(r.Reads.Seconds, e.hostsDuringReads(), (*visit).originWaitOfReads):
+	case !isOriginFast && e.waitedForOrigin(toExplain, e.hostsDuringReads(), (*visit).originWaitOfReads):
 		return originOf(r.Image)
 	case followed && len(e.run) == 1: // only other nodes could show that its link is fast
 		return sourceOtherJob
@@ -116,6 +121,20 @@ func (e explainer) readSource() string {
 		return sourceAgent
 	}
 	return sourceUnknown
+}
+
+// readsDuringStarts returns for how many seconds of the longest wait in reads another node was still waiting for its start.
+func (e explainer) readsDuringStarts() float64 {
+	var reads, starts []span
+	for _, v := range e.run {
+		if v.State.Host == e.r.Reads.Host {
+			reads = v.timedReads
+		} else {
+			starts = append(starts, v.own...)
+		}
+	}
+	during, _ := interval.Split(reads, interval.Union(starts))
+	return length(during)
 }
 
 // waitedAloneInReads reports whether the reads of all other nodes, or of most, have hardly waited, compared with the longest wait.

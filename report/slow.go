@@ -114,10 +114,13 @@ type worked struct {
 	busy                float64
 }
 
+// fetched returns the bytes that the origin sent in the time that h.Work covers.
+func (h Host) fetched() int64 { return max(h.Bytes.Origin-h.Work.OriginLater, 0) }
+
 func workOf(h Host) worked {
 	w := worked{
-		write: h.Work.Write.Seconds(), origin: h.Work.Origin.Seconds(), busy: h.Work.Busy, paused: h.Work.Paused.Seconds(), request: h.request,
-		writes: rate(h.Work.Written, h.Work.Write.Seconds()), origins: rate(h.Bytes.Origin, h.Work.Origin.Seconds()), meanPace: rate(h.Work.Paced, h.Work.Peer.Seconds()),
+		write: onDisk(h.Work), origin: h.Work.Origin.Seconds(), busy: h.Work.Busy, paused: h.Work.Paused.Seconds(), request: h.request,
+		writes: rate(h.Work.Written, h.Work.Write.Seconds()), origins: rate(h.fetched(), h.Work.Origin.Seconds()), meanPace: rate(h.Work.Paced, h.Work.Peer.Seconds()),
 	}
 	if w.meanPace > 0 { // one slow sender lowers the mean rate, but a fast one shows what the host's own link can carry
 		w.pace = max(w.meanPace, h.Work.SlowestPeer.OthersRate)
@@ -126,6 +129,14 @@ func workOf(h Host) worked {
 		w.late += l.Waited.Seconds()
 	}
 	return w
+}
+
+// onDisk returns the seconds that writes have waited for a disk. On a busy node, moderately slow ones may have waited for a CPU.
+func onDisk(w control.Work) float64 {
+	if w.Busy >= busyHost && rate(w.Written, w.Write.Seconds()) > slowestIndexing {
+		return 0
+	}
+	return w.Write.Seconds()
 }
 
 func rate(bytes int64, seconds float64) float64 {
@@ -202,8 +213,10 @@ func why(h Host, hosts map[string]Host, mid worked, more float64, source string)
 	}
 	onLink := lostOnLink(h, mid)
 	fetchesSlowly := mid.origins == 0 || w.origins <= lower*mid.origins || mid.origin == 0
-	if s := w.origin - mid.origin; s > 0 && h.Bytes.Origin > 0 && fetchesSlowly && onLink < enough*more { // a slow link slows the origin too
-		list = append(list, found{CauseOrigin, s, fmt.Sprintf("waited %.1f s for %.1f MB from the %s (%s)", w.origin, float64(h.Bytes.Origin)/1e6, source, mbs(w.origins))})
+	werePeersAsSlow := w.meanPace > 0 && w.meanPace < faster*w.origins
+	mayBeLink := onLink >= enough*more || werePeersAsSlow // a slow link slows the origin too
+	if s := w.origin - mid.origin; s > 0 && h.Bytes.Origin > 0 && fetchesSlowly && !mayBeLink {
+		list = append(list, found{CauseOrigin, s, fmt.Sprintf("waited %.1f s for %.1f MB from the %s (%s)", w.origin, float64(h.fetched())/1e6, source, mbs(w.origins))})
 	}
 	wasMeasured := w.request-mid.request < enough*more // an agent measures from the request's arrival
 	cpu := wasMeasured && w.busy >= busyHost && w.busy >= busyMore*mid.busy

@@ -54,6 +54,8 @@ type visit struct {
 	divided []span            // the part of own that share covers
 	reading []span            // the reads that share does not cover
 
+	timedReads []span // when reads have waited, as far as the records say; sorted and disjoint
+
 	cost    struct{ start, forPeer, reads, forPeersReads float64 } // seconds, set by charge
 	needed  int64                                                  // bytes, set by countNeeded
 	wasCold bool                                                   // set by markCold
@@ -75,6 +77,7 @@ func newVisit(c control.Record) *visit {
 		v.released = began + int64(min(released, maxOffset))
 	}
 	v.takeShare()
+	v.timedReads = timedReadsOf(c)
 	v.failure.Text = measured(c).Failure
 	if hasFailed(c) {
 		v.failure = control.Error{Text: c.State.Error, Code: c.State.Code}
@@ -83,6 +86,21 @@ func newVisit(c control.Record) *visit {
 		v.start = began
 	}
 	return v
+}
+
+// timedReadsOf returns the periods of a record's reads. Those that it has omitted are taken to follow the last one.
+func timedReadsOf(c control.Record) (reads []span) {
+	at := func(offset time.Duration) int64 { return instant(c.Began) + int64(min(max(offset, 0), maxOffset)) }
+	omitted := c.Waits.Reads
+	for _, p := range measured(c).Reads {
+		if s := (span{Start: at(p.Start), End: at(p.End)}); !s.Empty() {
+			reads, omitted = append(reads, s), omitted-time.Duration(s.Len())
+		}
+	}
+	if len(reads) > 0 {
+		reads[len(reads)-1].End += int64(min(max(omitted, 0), maxOffset))
+	}
+	return interval.Union(reads)
 }
 
 // takeShare notes which waits of the visit's record are still to be divided with others.
@@ -154,6 +172,9 @@ func (v *visit) noticeableDelay() float64 { return max(slowStart, (v.took()+v.re
 
 // readSpans returns when the visit's reads waited. If that is not known, they are taken to follow the start.
 func (v *visit) readSpans() []span {
+	if len(v.timedReads) > 0 {
+		return slices.Clone(v.timedReads)
+	}
 	reads := int64(min(v.Waits.Reads, maxOffset))
 	if len(v.reading) > 0 || reads <= 0 {
 		return interval.Union(slices.Clone(v.reading))
@@ -216,6 +237,7 @@ func (v *visit) addRetry(next *visit) {
 	v.Waits.Reads += earlier.Waits.Reads
 	v.share.Start, v.share.Reads = v.share.Start+next.share.Start, v.share.Reads+next.share.Reads
 	v.divided, v.reading = append(v.divided, next.divided...), append(v.reading, next.reading...)
+	v.timedReads = interval.Union(append(v.timedReads, next.timedReads...))
 	if !hasFailed(earlier) { // its time keeps its phases, so keep what explains them
 		before, w := measured(earlier), measured(v.Record)
 		w.Resolving, w.Fetching, w.FailedAt = w.Resolving+before.Resolving, w.Fetching+before.Fetching, w.FailedAt+before.FailedAt

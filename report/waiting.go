@@ -74,10 +74,11 @@ func chargeOwnWaits(visits []*visit) {
 	}
 }
 
-// chargeWaitsForPeers adds the time in which a ready node waited for the others of its run. No agent sees that time, so a job that shares
-// its nodes pays the same fraction of it as of its own waits.
+// chargeWaitsForPeers adds the time in which a ready node waited for the others of its run, and not in reads. No agent sees that time, so a
+// job that shares its nodes pays the same fraction of it as of its own waits.
 func chargeWaitsForPeers(runs [][]*visit) {
 	own := byAllocation(slices.Concat(runs...), func(v *visit) []span { return v.own })
+	counted := byAllocation(slices.Concat(runs...), func(v *visit) []span { return slices.Concat(v.own, v.timedReads) })
 	paid, idle, jobs := map[allocation]float64{}, map[*visit]*timeshare.Account{}, ledgers[allocation]{}
 	for _, run := range runs {
 		var blocked []span // when any node of the run was waiting
@@ -92,7 +93,7 @@ func chargeWaitsForPeers(runs [][]*visit) {
 			idle[v] = new(timeshare.Account)
 			if v.asked && v.isReady() && v.released > v.start {
 				present, _ := interval.Split(blocked, []span{{Start: v.start, End: v.released}})
-				jobs.claim(a, idle[v], present, own[a])
+				jobs.claim(a, idle[v], present, counted[a])
 			}
 		}
 	}

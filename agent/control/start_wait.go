@@ -8,6 +8,8 @@ type StartWait struct {
 	// Spans are the periods in which a prolog, a step or a command was blocked. There are none if only the scheduler or a peer has
 	// requested the image. A span starts before zero if its caller had already been waiting; see StageRequest.Waited.
 	Spans []Phase `json:"spans,omitempty"`
+	// Reads are the first periods of Waits.Reads. The job's other nodes may still have been starting then.
+	Reads []Phase `json:"reads,omitempty"`
 	// Beforehand says that only 'muster stage --no-mount' has waited, outside any job.
 	Beforehand bool `json:"beforehand,omitempty"`
 	// SharedDir says that a step has mounted a shared directory, which no prolog stages and no readiness option covers.

@@ -47,6 +47,7 @@ type Tracker struct {
 	changed            await.Signal
 	work               *control.Work               // set when the job becomes ready or fails
 	busyUntilReady     time.Duration               // the value of RegistryBusy when the job became ready
+	fetchedUntilWork   int64                       // the value of FromRegistry when work was set
 	followedUntilReady time.Duration               // likewise, of Following
 	peersUntilReady    map[string]control.PeerWork // likewise, of PeerPace
 }
@@ -116,6 +117,7 @@ func (t *Tracker) Reach(r, want control.Ready) (finished bool) {
 			return
 		}
 		s.Phase, s.Took, s.Present, t.work = control.PhaseDone, now, s.Total, &work
+		t.fetchedUntilWork = t.FromRegistry.Load()
 		t.noteDowntime(0)
 		t.busyUntilReady, t.followedUntilReady = t.RegistryBusy.Elapsed(), t.Following.Elapsed()
 		if t.peersUntilReady == nil { // programs may read from now on, even if a later step asks for more
@@ -136,6 +138,7 @@ func (t *Tracker) Fail(err error, code int) {
 	work := t.measure()
 	t.Update(func(s *control.HostState) {
 		s.Error, s.Code, s.Took, t.work = err.Error(), code, t.endPhase(control.PhaseFailed), &work
+		t.fetchedUntilWork = t.FromRegistry.Load()
 	})
 }
 
@@ -265,10 +268,12 @@ func (t *Tracker) measure() control.Work {
 // Work says where the time went until readiness, or until now.
 func (t *Tracker) Work() control.Work {
 	t.mu.Lock()
-	w := t.work
+	final, fetched := t.work, t.fetchedUntilWork
 	t.mu.Unlock()
-	if w == nil {
+	if final == nil {
 		return t.measure()
 	}
-	return *w
+	w := *final
+	w.OriginLater = t.FromRegistry.Load() - fetched
+	return w
 }

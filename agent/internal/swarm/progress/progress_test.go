@@ -103,3 +103,14 @@ func TestOnlyPausesDuringTheDownloadCount(t *testing.T) {
 		}
 	})
 }
+
+func TestWorkLeavesOutWhatTheRegistrySentLater(t *testing.T) {
+	p := New("node", func() (time.Duration, int64) { return 0, 0 }, neverPaused)
+	p.FromRegistry.Add(100)
+	before := p.Work().OriginLater
+	p.Reach(control.Mounted, control.Mounted)
+	p.FromRegistry.Add(900)
+	if after := p.Work().OriginLater; before != 0 || after != 900 {
+		t.Errorf("%d bytes before the mount, and %d after it", before, after)
+	}
+}

@@ -1,6 +1,7 @@
 package progress
 
 import (
+	"slices"
 	"time"
 
 	"github.com/muster-hpc/muster/agent/control"
@@ -11,6 +12,7 @@ import (
 const (
 	minExplainedReads = time.Second // the shortest wait of reads for which reports name a source
 	keptReadPeriods   = 256
+	firstReadPeriods  = 32 // of the kept ones, for the record
 )
 
 // A period is in nanoseconds since Tracker.Began.
@@ -18,8 +20,8 @@ type period = ztoc.Range
 
 // readWork separates what may have delayed reads from the rest of a download.
 type readWork struct {
-	periods       []period      // the latest in which reads have waited; a pause may be noticed only after their report
-	pausedEarlier time.Duration // during the periods before those
+	periods       []period      // the first and the latest in which reads have waited; a pause may be noticed only after their report
+	pausedBetween time.Duration // during the other periods
 
 	last control.Work  // the totals at the last report
 	peer time.Duration // the part of last.Peer that may have overlapped reads
@@ -29,8 +31,16 @@ type readWork struct {
 func (r *readWork) addPeriod(p period, pausedDuring func(period) time.Duration) {
 	r.periods = interval.Union(append(r.periods, p))
 	if len(r.periods) > keptReadPeriods {
-		r.pausedEarlier, r.periods = r.pausedEarlier+pausedDuring(r.periods[0]), r.periods[1:]
+		r.pausedBetween += pausedDuring(r.periods[firstReadPeriods])
+		r.periods = slices.Delete(r.periods, firstReadPeriods, firstReadPeriods+1)
 	}
+}
+
+func (r *readWork) firstPeriods() (first []control.Phase) {
+	for _, p := range r.periods[:min(len(r.periods), firstReadPeriods)] {
+		first = append(first, control.Phase{Start: time.Duration(p.Start), End: time.Duration(p.End)})
+	}
+	return first
 }
 
 // addTotals takes the totals, of which the reads can have overlapped only the latest time.
@@ -41,7 +51,7 @@ func (r *readWork) addTotals(totals control.Work, latest time.Duration) {
 
 // limit removes from a download's totals what cannot explain the waits of its reads.
 func (r *readWork) limit(totals control.Work, reads time.Duration, pausedDuring func(period) time.Duration) control.Work {
-	totals.Paused = r.pausedEarlier
+	totals.Paused = r.pausedBetween
 	for _, p := range r.periods {
 		totals.Paused += pausedDuring(p)
 	}

@@ -280,7 +280,7 @@ func (t *Tracker) StartWait() (_ *control.StartWait, step string) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	w := &control.StartWait{
-		Spans: t.spans(), Released: t.waits.released, Prefetched: t.waits.prefetched,
+		Spans: t.spans(), Reads: t.waits.work.firstPeriods(), Released: t.waits.released, Prefetched: t.waits.prefetched,
 		Resolving: t.Resolving.Elapsed(), Fetching: t.busyUntilReady, Failure: t.waits.failure, FailedAt: t.waits.failedAt,
 		Downtime: t.waits.downtime, LaterHelper: t.waits.laterHelper,
 	}

@@ -200,5 +200,9 @@ func TestPauseThatIsNoticedAfterTheReports(t *testing.T) {
 		if got := p.Waits().Work.Paused; got != (2*keptReadPeriods+10)*time.Second {
 			t.Errorf("the reads have waited %v for a paused agent", got)
 		}
+		w, _ := p.StartWait()
+		if last := (control.Phase{Start: 62 * time.Second, End: 63 * time.Second}); len(w.Reads) != 32 || w.Reads[31] != last {
+			t.Errorf("the record has the periods %v", w.Reads)
+		}
 	})
 }

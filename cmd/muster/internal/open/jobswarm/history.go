@@ -73,7 +73,7 @@ func beginEarlier(r control.Record, waited launch.Waited) control.Record {
 		return r
 	}
 	w := *r.StartWait
-	r.StartWait, w.CredentialHelper = &w, credhelper.Elapsed()
+	r.StartWait, w.CredentialHelper, w.Reads = &w, credhelper.Elapsed(), shift(w.Reads, d)
 	if d > 0 && len(w.Spans) > 0 {
 		earlier := []control.Phase{
 			{Name: control.PartResolve, End: waited.Lookup},

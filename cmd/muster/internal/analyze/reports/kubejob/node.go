@@ -141,7 +141,7 @@ func addWork(r *control.Record, pulls []control.Record) {
 			p.Waits.Reads = p.Share.Reads
 		}
 		r.Waits.Reads, r.Waits.Origin = r.Waits.Reads+p.Waits.Reads, r.Waits.Origin+p.Waits.Origin
-		w.Peer, w.Paced = w.Peer+p.Work.Peer, w.Paced+p.Work.Paced
+		w.Peer, w.Paced, w.OriginLater = w.Peer+p.Work.Peer, w.Paced+p.Work.Paced, w.OriginLater+p.Work.OriginLater
 		w.Paused = max(w.Paused, p.Work.Paused)
 		if p.Work.SlowestPeer.Waited > w.SlowestPeer.Waited {
 			w.SlowestPeer = p.Work.SlowestPeer
