@@ -34,4 +34,13 @@ func TestMiniClusterCountsInitImage(t *testing.T) {
 			t.Errorf("want %d images, got %+v with %q", count, r.Images, r.Notes)
 		}
 	}
+	for count, sizes := range map[int][]string{1: {"10GB"}, 2: {"10GB", "1GB"}} {
+		r, err := Run(t.Context(), nil, append(sizes, dir+"/job.yaml"), Options{Times: 1, Pricing: Pricing{Price: "1"}})
+		if err != nil {
+			t.Fatal(err)
+		}
+		if len(r.Images) != count || strings.Contains(strings.Join(r.Notes, " "), "init container is not counted") != (count == 1) {
+			t.Errorf("with %q: %+v, %q", sizes, r.Images, r.Notes)
+		}
+	}
 }

@@ -25,6 +25,8 @@ func (r *scriptReader) apptainer(at place, args []string) (place, []string) {
 		return at, args
 	case errors.Is(err, cmdline.ErrNoImage) && (len(args) == 0 || !isUnknown(args[0])): // the verb is known
 		return at, args
+	case err != nil && !slices.ContainsFunc(args, mayBeVerbOrImage): // the name was another program's argument
+		return at, args
 	case err != nil && slices.Contains([]string{"--version", "--help", "-h"}, args[len(args)-1]):
 		return at, args
 	}
@@ -47,6 +49,10 @@ func (r *scriptReader) apptainer(at place, args []string) (place, []string) {
 	}
 	at.container = true
 	return at, args[c.Image+1:]
+}
+
+func mayBeVerbOrImage(arg string) bool {
+	return slices.Contains(strings.Fields("exec run shell test instance pull build"), arg) || isUnknown(arg) || looksLikeImage(arg)
 }
 
 // countPullsOfTasks counts a pull for each task of a node, because tasks that start together all miss Apptainer's cache.

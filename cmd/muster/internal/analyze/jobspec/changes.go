@@ -80,6 +80,20 @@ func setByBuiltin(args []*syntax.Word) (names []string) {
 	return nil
 }
 
+// parsesOptions reports whether a loop goes through the script's own options.
+func parsesOptions(loop *syntax.WhileClause) bool {
+	readsArguments := false
+	for _, condition := range loop.Cond {
+		syntax.Walk(condition, func(node syntax.Node) bool {
+			if lit, ok := node.(*syntax.Lit); ok && (lit.Value == "getopts" || lit.Value == "#") {
+				readsArguments = true
+			}
+			return true
+		})
+	}
+	return readsArguments && slices.ContainsFunc(loop.Do, func(s *syntax.Stmt) bool { _, isCase := s.Cmd.(*syntax.CaseClause); return isCase })
+}
+
 // forget makes the values of some variables unknown.
 func (sh *shell) forget(names []string) {
 	for _, name := range names {

@@ -71,6 +71,7 @@ func (r *scriptReader) read(text string) error {
 	err := r.shell.commands(text, func(c command) { r.command(place{line: c.line, nodes: maxNodes}, c) })
 	r.adoptInstance()
 	r.countForeignUses()
+	r.assumeNamedSIF()
 	r.guessNodesFromSteps(text)
 	r.noteUnfollowed()
 	for _, image := range r.job.Images {

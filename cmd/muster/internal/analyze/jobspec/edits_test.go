@@ -76,3 +76,31 @@ func TestLastChoiceOfAnImage(t *testing.T) {
 		}
 	}
 }
+
+func TestScriptsOptionsKeepTheirDefaults(t *testing.T) {
+	for _, loop := range []string{
+		`while getopts i:n: o; do case $o in i) I=$OPTARG;; n) N=$OPTARG;; esac; done`,
+		`while [ $# -gt 0 ]; do case $1 in -i) I=$2; shift;; -b) I=b;; esac; shift; done`,
+	} {
+		j, err := parse("#SBATCH -N8\nI=a N=2\n"+loop+"\nsrun -N$N --image=$I x", func(string) string { return "" })
+		if err != nil {
+			t.Fatal(err)
+		}
+		j = j.WithLastChoice()
+		if len(j.Images) != 1 || j.Images[0].Ref != "a" || j.Images[0].Nodes != 2 || !strings.Contains(j.Notes[0], "no options") {
+			t.Errorf("%s: %+v", loop, j)
+		}
+	}
+}
+
+func TestComponentsWithOnlyTasksGetNodes(t *testing.T) {
+	const script = "#SBATCH -n130\n#SBATCH hetjob\n#SBATCH -n2\nsrun --het-group=0 --image=a x &\nsrun --het-group=1 --image=b y &\nwait"
+	j, err := parse(script, func(string) string { return "" })
+	if err != nil {
+		t.Fatal(err)
+	}
+	j.AssumeNodes()
+	if j.Nodes != 4 || len(j.Images) != 2 || j.Images[0].Nodes != 3 || j.Images[1].Nodes != 1 {
+		t.Errorf("%+v", j)
+	}
+}

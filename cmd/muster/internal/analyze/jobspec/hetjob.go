@@ -41,6 +41,25 @@ func (r *scriptReader) nodesOfGroups(groups []int) (sum int) {
 	return min(sum, maxNodes)
 }
 
+// likelyNodes returns a component's node count, or else a guess, or 0.
+func (o options) likelyNodes() int {
+	nodes, _ := o.nodes() // validated line by line
+	guessed, _ := o.guessNodes()
+	return cmp.Or(nodes, guessed)
+}
+
+// likelyNodesOf returns the sum of the components' likelyNodes, or 0 if one has none.
+func likelyNodesOf(components []options) (sum int) {
+	for _, o := range components {
+		nodes := o.likelyNodes()
+		if nodes == 0 {
+			return 0
+		}
+		sum += nodes
+	}
+	return sum
+}
+
 // continuePart completes the options of a later part of 'srun A : B'. By default, it runs on the component at its position, and in the
 // previous part's image.
 func (r *scriptReader) continuePart(o, previous options, position int) {

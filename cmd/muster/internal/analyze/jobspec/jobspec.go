@@ -53,6 +53,8 @@ type reading struct {
 	getenv          func(string) string
 	nodes           int  // replaces a script's node count, unless 0
 	takesLastChoice bool // A variable that is assigned under a condition has the last such value, and is not unknown.
+	takesNoOptions  bool // The loops that parse the script's own options are skipped.
+	guessesNodes    bool // A component without a node count gets its likely one.
 	isZsh           bool
 }
 
@@ -124,20 +126,22 @@ func (j *Job) Resized(nodes int) *Job {
 	return resized
 }
 
-// WithLastChoice returns the job with the last of the images between which its script chooses. It returns j if all images are known,
-// or if that would not determine them.
+// WithLastChoice returns the job with its script's default images, or else the last of those between which it chooses. It returns j if
+// all images are known, or if that would not determine them.
 func (j *Job) WithLastChoice() *Job {
 	if j.unresolved == nil || j.script == "" {
 		return j
 	}
-	how := j.reading
-	how.takesLastChoice = true
-	chosen, err := how.parse(j.script)
-	if err != nil || chosen.unresolved != nil || len(chosen.Images) == 0 {
-		return j
+	defaults, last := j.reading, j.reading
+	defaults.takesNoOptions, last.takesLastChoice = true, true
+	for _, how := range []reading{defaults, last} {
+		chosen, err := how.parse(j.script)
+		if err == nil && chosen.unresolved == nil && len(chosen.Images) > 0 {
+			chosen.File = j.File
+			return chosen
+		}
 	}
-	chosen.File = j.File
-	return chosen
+	return j
 }
 
 // getenv is os.Getenv, except that PWD is right even if no shell has set it.
@@ -196,11 +200,23 @@ func (j *Job) listImages() {
 
 // AssumeNodes gives a script without a node count its likely size, and notes that.
 func (j *Job) AssumeNodes() {
-	if j.Nodes == 0 && j.guessedNodes > 0 {
-		j.Nodes = j.guessedNodes
-		j.note(fmt.Sprintf("The script gives no node count, so muster assumes %d, %s; otherwise give --hosts.", j.Nodes, j.guessReason))
-		j.listImages()
+	if j.Nodes > 0 || j.guessedNodes == 0 {
+		return
 	}
+	nodes, reason := j.guessedNodes, j.guessReason
+	if j.isHeterogeneous { // its steps are placed by the sizes of its components
+		how := j.reading
+		how.guessesNodes = true
+		sized, err := how.parse(j.script)
+		if err != nil {
+			return
+		}
+		sized.File = j.File
+		*j = *sized
+	}
+	j.Nodes = nodes
+	j.note(fmt.Sprintf("The script gives no node count, so muster assumes %d, %s; otherwise give --hosts.", nodes, reason))
+	j.listImages()
 }
 
 // hasOneNode reports whether the job has one node, or would get one from AssumeNodes.

@@ -58,6 +58,8 @@ var routeExamples = []struct{ script, want, note string }{
 	{"srun ch-tar2dir a.tar.gz /tmp\nsrun ch-run /tmp/a -- x", "", "ch-tar2dir"},
 	{"M=\"\"\nfor p in /a \"$B\"; do [ -d $p ] && M=\"$M -v $p:$p\"; done\nsrun podman-hpc run $M a x", "a 0 prepared", ""},
 	{"O=-l; [ -n \"$DEBUG\" ] && O=\"$O -N2\"\nsrun $O --image=a x", "a 2", "$O is assumed to happen"},
+	{"srun ./start.py singularity /x/a.sif --auto", "/x/a.sif 0 file", "assumed to start it"},
+	{"python tool.py --env singularity --mounts-json x\nsrun --image=a x", "a 0", ""},
 	{"srun --test-only --image=b x\nsrun --image=a x", "a 0", ""},
 	{"srun -N2 --image=a x\nsrun -N2 -r2 --image=a x", "a 4", "nodes of its own"},
 	{"srun -N2 --image=a x\nsrun -N2 -r0 --image=a x", "a 2", "nodes of its own"},

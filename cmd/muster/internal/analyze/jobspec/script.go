@@ -40,6 +40,9 @@ func parseScript(text string, how reading) (*Job, error) {
 	if how.takesLastChoice {
 		j.note("The script chooses its image by a condition, so each variable is assumed to have its last value. For another image, name it on the command line.")
 	}
+	if how.takesNoOptions {
+		j.note("The script is assumed to get no options, and to use its default image. For another image, name it on the command line.")
+	}
 	components, err := j.directives(text)
 	if err != nil {
 		return nil, err
@@ -60,6 +63,11 @@ func parseScript(text string, how reading) (*Job, error) {
 	if how.nodes > 0 {
 		components[0]["nodes"] = strconv.Itoa(how.nodes)
 	}
+	if how.guessesNodes {
+		for _, o := range components {
+			o["nodes"] = strconv.Itoa(o.likelyNodes())
+		}
+	}
 	counted := true
 	for _, o := range components {
 		nodes, _ := o.nodes() // validated line by line
@@ -79,6 +87,8 @@ func parseScript(text string, how reading) (*Job, error) {
 		hasDirectives := strings.Contains("\n"+header(text), "\n#SBATCH") || ofFlux["ntasks"] != ""
 		if len(components) == 1 && hasDirectives {
 			j.guessedNodes, j.guessReason = components[0].guessNodes()
+		} else if hasDirectives {
+			j.guessedNodes, j.guessReason = likelyNodesOf(components), fmt.Sprintf("for its components' tasks on nodes with %d CPUs", assumedCPUs)
 		}
 	}
 	j.placeScriptsContainer(text[len(header(text)):])

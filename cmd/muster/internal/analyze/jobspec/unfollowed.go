@@ -38,8 +38,8 @@ func mayBeImage(word string) bool {
 func valueOf(word string) string { return word[strings.LastIndexByte(word, '=')+1:] }
 
 type mention struct {
-	line uint
-	ref  string
+	at  place
+	ref string
 }
 
 // otherWord reports a word outside any container that may start one.
@@ -118,7 +118,7 @@ func isScriptFile(file string) bool {
 func (r *scriptReader) mention(at place, words ...string) {
 	for _, word := range words {
 		if mayBeImage(valueOf(word)) && len(r.named) < maxImages {
-			r.named = append(r.named, mention{at.line, normalizeRef(valueOf(word))})
+			r.named = append(r.named, mention{at, normalizeRef(valueOf(word))})
 		}
 	}
 }
@@ -137,11 +137,22 @@ func (r *scriptReader) isCounted(ref string) bool {
 	return slices.ContainsFunc(r.job.Images, func(i Image) bool { return same(i.Ref) }) || slices.ContainsFunc(slices.Collect(maps.Keys(r.written)), same)
 }
 
+// assumeNamedSIF counts the SIF that a step passes to an unknown program, if the script has no other image.
+func (r *scriptReader) assumeNamedSIF() {
+	if len(r.job.Images) > 0 || len(r.named) != 1 {
+		return
+	}
+	if m := r.named[0]; m.at.launched && isSIF(m.ref) && !strings.Contains(m.ref, "$") {
+		r.job.note(fmt.Sprintf("Line %d names %.80q in a command that is not understood, which is assumed to start it.", m.at.line, m.ref))
+		r.use(m.at, r.trace(m.ref))
+	}
+}
+
 // noteUnfollowed notes the images, commands and scripts that the script has only named.
 func (r *scriptReader) noteUnfollowed() {
 	for _, m := range r.named {
 		if !r.isCounted(m.ref) {
-			r.job.skip("Line %d names %.80q in a command that is not understood; it is not counted.", m.line, m.ref)
+			r.job.skip("Line %d names %.80q in a command that is not understood; it is not counted.", m.at.line, m.ref)
 		}
 	}
 	for _, name := range slices.Sorted(maps.Keys(r.shell.unused)) {

@@ -141,6 +141,9 @@ func (w walker) walk(node syntax.Node, f flow) {
 		w.loop(n, f)
 		return
 	case *syntax.WhileClause:
+		if w.takesNoOptions && parsesOptions(n) {
+			return
+		}
 		f.inLoop = true
 		w.forgetChangedBy(n)
 		defer w.jumps.enterLoop()()
