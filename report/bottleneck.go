@@ -7,6 +7,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/jobhooks/hostlist"
 )
 
@@ -18,7 +19,7 @@ func (e explainer) bottleneck(seconds float64) (_ Delay, found bool) {
 	allLinks, sender := areLinksSlow(e.r.Hosts, seconds), slowSender(untilReady(e.r.Hosts), seconds)
 	switch paused := pausedAgent(e.r.Hosts, seconds); {
 	case paused != "":
-		return pausedAgentDelay(paused), true
+		return pausedAgentDelay(paused, e.r.Hosts), true
 	case onDisk(writer.Work) >= enough*seconds:
 		return Delay{Kind: CauseDisk, Cause: slowDiskCause(writer.State.Host), Remedy: remedies[CauseDisk]}, true
 	case sender != "":
@@ -62,9 +63,12 @@ func linksBesideOrigin(hosts []Host, seconds float64, waitOf func(Host) float64)
 
 // aboutOrigin continues a sentence that blames the image's origin with its outage, or with what else could have caused the wait.
 func (e explainer) aboutOrigin(hosts []Host) string {
-	// Only data from peers shows that a node's link is fast, and only for the node that received it.
+	// Only faster data from peers shows that a node's link is fast, and only for the node that received it.
 	fetchers := fetchersAmong(hosts)
-	areFetchersUntested := len(fetchers) > 0 && !slices.ContainsFunc(fetchers, func(h Host) bool { return !hasNoPeerData(h.Bytes) })
+	untested := slices.DeleteFunc(slices.Clone(fetchers), func(h Host) bool {
+		return !hasNoPeerData(h.Bytes) && !workOf(h).werePeersAsSlow()
+	})
+	areFetchersUntested := 2*len(untested) > len(fetchers)
 	switch outage := e.outage(); {
 	case outage != "":
 		return outage
@@ -124,8 +128,17 @@ func pausedAgent(hosts []Host, seconds float64) string {
 	return hosts[i].Host
 }
 
-func pausedAgentDelay(node string) Delay {
-	return Delay{Kind: causeAgent, Cause: "the agent of node " + node + " did not run for a while", Remedy: remedies[causeAgent]}
+func pausedAgentDelay(node string, hosts []Host) Delay {
+	h := hosts[slices.IndexFunc(hosts, func(h Host) bool { return h.Host == node })]
+	return Delay{Kind: causeAgent, Cause: "the agent of node " + node + " did not run for a while" + aboutPause(h.Work), Remedy: remedies[causeAgent]}
+}
+
+// aboutPause continues a sentence about a paused agent. A stalled disk can block all of its threads.
+func aboutPause(w control.Work) string {
+	if w.Write.Seconds() < enough*w.Paused.Seconds() {
+		return ""
+	}
+	return ", during a write to its disk, which may have stalled"
 }
 
 // slowLink returns the node whose own link explains some seconds, or "".
@@ -185,7 +198,8 @@ func areLinksSlow(hosts []Host, seconds float64) bool {
 func receivesSlowly(h Host, originRate, seconds float64) bool {
 	w := workOf(h)
 	hasLikeRates := originRate <= faster*w.pace && w.pace <= faster*originRate
-	return hasLikeRates && w.pace > 0 && h.Work.Peer.Seconds() >= enough*seconds
+	hadFastPeer := w.pace > faster*w.meanPace // so another peer was slow, and not the link
+	return hasLikeRates && w.pace > 0 && !hadFastPeer && h.Work.Peer.Seconds() >= enough*seconds
 }
 
 // slowSoleFetcher returns the only node that has asked the origin if it has received data as slowly from its peers.

@@ -155,7 +155,7 @@ func (e explainer) start() (all []Delay) {
 		if seconds := phases[phase]; seconds >= min(delayShare*total, longestPhase) {
 			d := e.causeOf(phase, seconds)
 			if node := pausedAgent(e.r.Hosts, seconds); node != "" && d.Kind == CauseUnknown {
-				d = pausedAgentDelay(node)
+				d = pausedAgentDelay(node, e.r.Hosts)
 			}
 			// The writes are not timed by phase, so they must exceed what the other phases could account for.
 			if v := e.longest; d.Kind == CauseUnknown && onDisk(v.Work) >= total-enough*seconds {

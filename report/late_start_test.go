@@ -112,3 +112,17 @@ func TestNodeThatMissedAStepIsNotLate(t *testing.T) {
 		}
 	}
 }
+
+func TestPauseDuringAWriteMayBeTheDisks(t *testing.T) {
+	for write, mayBeDisk := range map[time.Duration]bool{second / 50: false, 6 * second: true} {
+		stage, hosts := withOneLateMount(control.Phase{})
+		hosts[3].Records[0].Work = control.Work{Write: write, Written: 50e6, Paused: 6 * second}
+		r, err := report.Of(stage, hosts, 0)
+		if err != nil || len(r.Delays) != 1 || len(r.Slow) != 1 {
+			t.Fatalf("%+v, %v", r, err)
+		}
+		if strings.Contains(r.Delays[0].Cause, "disk") != mayBeDisk || strings.Contains(r.Slow[0].Why, "disk") != mayBeDisk {
+			t.Errorf("writes of %v: %+v, %+v", write, r.Delays, r.Slow)
+		}
+	}
+}

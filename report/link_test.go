@@ -381,3 +381,45 @@ func TestAProbeDoesNotShowASlowLink(t *testing.T) {
 		t.Errorf("%+v, %v", r.Delays, err)
 	}
 }
+
+// The figures are those of a real job. One of its two nodes got half of the image from a slow node outside the job.
+func TestSlowOutsiderIsNotTheJobsLinks(t *testing.T) {
+	stage, hosts := stageOf(2)
+	first, other := &hosts[0].Records[0], &hosts[1].Records[0]
+	slowest := control.PeerWork{Host: "outsider", Waited: 9 * second, Bytes: 61e6, OthersRate: 1064e6}
+	first.State.Bytes, first.Work = control.Sources{Peer: 123e6}, control.Work{Peer: 9 * second, Paced: 123e6, SlowestPeer: slowest}
+	other.State.Bytes, other.Work = control.Sources{Origin: 60e6, Peer: 63e6}, control.Work{Origin: second / 6, Peer: second / 4, Paced: 63e6}
+	if r, err := report.Of(stage, hosts, 0); err != nil || len(r.Delays) != 1 || r.Delays[0].Kind == report.CauseLink {
+		t.Errorf("%+v, %v", r.Delays, err)
+	}
+}
+
+// The figures are those of a real job, whose links all carried 40 Mbit/s.
+func TestEquallySlowLinksCastDoubtOnTheRegistry(t *testing.T) {
+	const ms = time.Millisecond
+	stage, hosts := stageOf(4)
+	stage.Asked = control.Mounted
+	for i, n := range []struct {
+		took         time.Duration
+		origin       int64
+		start, later control.Work
+	}{
+		{2300 * ms, 14e6, control.Work{Origin: 1200 * ms, OriginLater: 12e6, Peer: 1050 * ms, Paced: 5.6e6}, control.Work{Origin: 4900 * ms, Peer: 3900 * ms, Paced: 22e6}},
+		{900 * ms, 12e6, control.Work{OriginLater: 12e6, Peer: 86 * ms, Paced: 0.7e6}, control.Work{Origin: 4500 * ms, Peer: 2800 * ms, Paced: 24e6}},
+		{600 * ms, 0, control.Work{}, control.Work{Peer: 700 * ms, Paced: 28e6}},
+		{1900 * ms, 15e6, control.Work{Origin: 1400 * ms, OriginLater: 10.8e6, Peer: 860 * ms, Paced: 2.9e6}, control.Work{Origin: 4300 * ms, Peer: 1400 * ms, Paced: 17e6}},
+	} {
+		r := &hosts[i].Records[0]
+		r.State.Took, r.State.Phases, r.State.Bytes, r.Work = n.took, nil, control.Sources{Origin: n.origin, Peer: 24e6}, n.start
+		r.Waits = control.Waits{Reads: 6500 * ms, Origin: n.later.Origin - n.start.Origin, Work: n.later}
+	}
+	r, err := report.Of(stage, hosts, 0)
+	if err != nil || !strings.HasSuffix(r.Delays[0].Cause, "unless a node's link was slow") {
+		t.Errorf("%+v, %v", r.Delays, err)
+	}
+	for _, s := range r.Slow {
+		if s.Cause == report.CauseLink {
+			t.Errorf("one of the equal links is blamed: %+v", s)
+		}
+	}
+}

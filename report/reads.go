@@ -239,7 +239,7 @@ func (e explainer) reads() []Delay {
 		return []Delay{d}
 	}
 	if node, isPaused := strings.CutPrefix(r.Reads.Source, sourcePaused); isPaused {
-		pause := pausedAgentDelay(node)
+		pause := pausedAgentDelay(node, e.hostsDuringReads())
 		d.Kind, d.Cause, d.Remedy = pause.Kind, "the job read files that had not arrived, and "+pause.Cause, pause.Remedy
 		return []Delay{d}
 	}
@@ -267,7 +267,7 @@ func (e explainer) reads() []Delay {
 			link := e.slowLinkDelay(nodes...)
 			d.Cause, d.Remedy = d.Cause+e.outage()+", and "+link.Cause, link.Remedy+"; "+d.Remedy
 		} else {
-			d.Cause += e.aboutOrigin(r.Hosts)
+			d.Cause += e.aboutOrigin(e.hostsDuringReads())
 		}
 	}
 	d.Remedy += ", or " + by.prestage(r.Image)

@@ -44,5 +44,5 @@ var remedies = map[Cause]string{
 	CauseParent: "ask the administrator to check the node that it waited for",
 	CauseDisk:   "ask the administrator to check the disk of its cache (store.dir)",
 	CauseCPU:    "request whole nodes, or ask the administrator what else ran there",
-	causeAgent:  "ask the administrator whether that agent was stopped, swapped out or short of CPU time",
+	causeAgent:  "ask the administrator whether that agent was stopped, swapped out, short of CPU time or blocked by the disk of its cache",
 }

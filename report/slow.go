@@ -114,6 +114,9 @@ type worked struct {
 	busy                float64
 }
 
+// werePeersAsSlow reports whether data came not much faster from peers than from the origin.
+func (w worked) werePeersAsSlow() bool { return w.meanPace > 0 && w.meanPace < faster*w.origins }
+
 // fetched returns the bytes that the origin sent in the time that h.Work covers.
 func (h Host) fetched() int64 { return max(h.Bytes.Origin-h.Work.OriginLater, 0) }
 
@@ -200,7 +203,7 @@ func why(h Host, hosts map[string]Host, mid worked, more float64, source string)
 		text  string
 	}
 	if w.paused-mid.paused >= enough*more { // whatever it was doing then looks slow
-		return causeAgent, fmt.Sprintf("its agent did not run for %.1f s", w.paused)
+		return causeAgent, fmt.Sprintf("its agent did not run for %.1f s%s", w.paused, aboutPause(h.Work))
 	}
 	var list []found
 	if s := w.late - mid.late; s > 0 && len(h.Late) > 0 {
@@ -213,8 +216,7 @@ func why(h Host, hosts map[string]Host, mid worked, more float64, source string)
 	}
 	onLink := lostOnLink(h, mid)
 	fetchesSlowly := mid.origins == 0 || w.origins <= lower*mid.origins || mid.origin == 0
-	werePeersAsSlow := w.meanPace > 0 && w.meanPace < faster*w.origins
-	mayBeLink := onLink >= enough*more || werePeersAsSlow // a slow link slows the origin too
+	mayBeLink := onLink >= enough*more || w.werePeersAsSlow() // a slow link slows the origin too
 	if s := w.origin - mid.origin; s > 0 && h.Bytes.Origin > 0 && fetchesSlowly && !mayBeLink {
 		list = append(list, found{CauseOrigin, s, fmt.Sprintf("waited %.1f s for %.1f MB from the %s (%s)", w.origin, float64(h.fetched())/1e6, source, mbs(w.origins))})
 	}
@@ -240,7 +242,11 @@ func lostOnLink(h Host, mid worked) float64 {
 	w, usual := workOf(h), usualPace(h, mid)
 	hasOnlySlowPeers := h.readsFiles && h.Work.SlowestPeer.OthersRate > 0 // a fast file system says nothing about the link to them
 	isClearedByOrigin := w.origins > faster*w.pace && !hasOnlySlowPeers
-	if w.pace == 0 || w.pace >= lower*usual || isClearedByOrigin {
+	carried := w.pace
+	if !h.readsFiles { // the origin's data may have taken a part of the link meanwhile
+		carried = max(carried, rate(h.Work.Paced+h.fetched(), max(h.Work.Peer, h.Work.Origin).Seconds()))
+	}
+	if w.pace == 0 || carried >= lower*usual || isClearedByOrigin {
 		return 0
 	}
 	return float64(h.Work.Paced) * (1/w.pace - 1/usual)
