@@ -155,3 +155,21 @@ func TestWatchdogAbortsMounts(t *testing.T) {
 		t.Error("the call is still blocked")
 	}
 }
+
+// The background process keeps the output open, so that waiting for the killed command does not end.
+func TestWatchdogGivesUpOnACommandThatDoesNotEnd(t *testing.T) {
+	if testing.Short() {
+		t.Skip("needs several seconds")
+	}
+	input, release, err := os.Pipe()
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer input.Close()
+	defer release.Close()
+	cmd := exec.Command("sh", "-c", "cat <&3 & wait")
+	cmd.Stdout, cmd.ExtraFiles = new(strings.Builder), []*os.File{input}
+	if err := runWithWatchdog(cmd, t.TempDir(), 2*time.Second); err == nil || !strings.Contains(err.Error(), "has not exited") {
+		t.Error(err)
+	}
+}
