@@ -80,18 +80,40 @@ func setByBuiltin(args []*syntax.Word) (names []string) {
 	return nil
 }
 
-// parsesOptions reports whether a loop goes through the script's own options.
+// parsesOptions reports whether a loop only goes through the script's own options.
 func parsesOptions(loop *syntax.WhileClause) bool {
-	readsArguments := false
-	for _, condition := range loop.Cond {
-		syntax.Walk(condition, func(node syntax.Node) bool {
-			if lit, ok := node.(*syntax.Lit); ok && (lit.Value == "getopts" || lit.Value == "#") {
-				readsArguments = true
+	var readsArguments, selects, startsContainers bool
+	syntax.Walk(loop, func(node syntax.Node) bool {
+		switch n := node.(type) {
+		case *syntax.Lit:
+			readsArguments = readsArguments || n.Value == "getopts" || n.Value == "#"
+		case *syntax.CaseClause:
+			selects = true
+		case *syntax.CallExpr:
+			if len(n.Args) > 0 && launchesOrStarts(n.Args[0].Lit()) {
+				startsContainers = true
 			}
-			return true
-		})
-	}
-	return readsArguments && slices.ContainsFunc(loop.Do, func(s *syntax.Stmt) bool { _, isCase := s.Cmd.(*syntax.CaseClause); return isCase })
+		}
+		return true
+	})
+	return readsArguments && selects && !startsContainers
+}
+
+func launchesOrStarts(program string) bool {
+	return program == "srun" || program == "flux" || slices.Contains(mpiLaunchers, program) || namesRuntime.MatchString(program)
+}
+
+// forgetRequiredBy makes the variables unknown that a skipped loop would have set, and that have no default.
+func (w walker) forgetRequiredBy(loop syntax.Node) {
+	syntax.Walk(loop, func(node syntax.Node) bool {
+		if a, ok := node.(*syntax.Assign); ok && a.Name != nil {
+			value, isSet := w.vars[a.Name.Value]
+			if isSet && strings.Join(value, "") == "" {
+				w.forget([]string{a.Name.Value})
+			}
+		}
+		return true
+	})
 }
 
 // forget makes the values of some variables unknown.

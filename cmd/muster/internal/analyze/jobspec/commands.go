@@ -50,7 +50,7 @@ type scriptReader struct {
 	instances    []options // the options of each "flux batch" and "flux alloc" command
 	largestStep  int       // the most nodes that a step or a Flux job has asked for; maxNodes if one has not said
 
-	convertsForCharliecloud bool
+	handlesImages bool // a program that is not followed may create or unpack images
 }
 
 func newScriptReader(j *Job, components []options) *scriptReader {
@@ -150,6 +150,7 @@ func (r *scriptReader) programs(at, outer place, words []string) {
 		case isProgram && !at.container && at.launched && slices.Contains(unpackers, name):
 			r.job.note(fmt.Sprintf("Line %d: if %s unpacks an image, that is not counted.", at.line, name))
 			r.mention(at, words...)
+			r.handlesImages = true
 			return
 		case mayBeProgram && name == "enroot":
 			r.enroot(at, words)

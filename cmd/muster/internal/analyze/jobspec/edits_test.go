@@ -104,3 +104,20 @@ func TestComponentsWithOnlyTasksGetNodes(t *testing.T) {
 		t.Errorf("%+v", j)
 	}
 }
+
+func TestOnlyTheScriptsOwnDefaultsAreAssumed(t *testing.T) {
+	const loop = "while [ $# -gt 0 ]; do case $1 in -i) I=$2; shift;; %s esac; shift; done\n"
+	for script, want := range map[string]string{ // without an image, it is refused
+		"I=''\n" + fmt.Sprintf(loop, "") + "srun apptainer exec $I python train.py":                "",
+		"f() { I=a.sif\n" + fmt.Sprintf(loop, "") + "srun apptainer run $I; }\nf -i b.sif":         "b.sif",
+		"I=a.sif\n" + fmt.Sprintf(loop, "*) srun apptainer run b.sif;;") + "srun apptainer run $I": "",
+	} {
+		j, err := parse("#SBATCH -N8\n"+script, func(string) string { return "" })
+		if err != nil {
+			t.Fatal(err)
+		}
+		if refs, err := j.WithLastChoice().Refs(); strings.Join(refs, " ") != want {
+			t.Errorf("%s: %q, %v", script, refs, err)
+		}
+	}
+}

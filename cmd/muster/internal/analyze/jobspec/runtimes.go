@@ -77,7 +77,7 @@ func (r *scriptReader) shifter(at place, args []string) {
 func (r *scriptReader) charliecloud(at place, args []string) {
 	var s source
 	_, operands := charliecloudSyntax.parse(args)
-	if len(operands) > 0 && sourceOf(operands[0]).route == SharedFile && !r.convertsForCharliecloud {
+	if len(operands) > 0 && sourceOf(operands[0]).route == SharedFile && !r.handlesImages {
 		file := r.file(at, operands[0])
 		isNamedFile := origin.HasImageExtension(file) && !strings.Contains(file, "$")
 		if isNamedFile || r.exists(file) {

@@ -65,7 +65,7 @@ func parseScript(text string, how reading) (*Job, error) {
 	}
 	if how.guessesNodes {
 		for _, o := range components {
-			o["nodes"] = strconv.Itoa(o.likelyNodes())
+			o["nodes"] = cmp.Or(o["nodes"], strconv.Itoa(o.likelyNodes()))
 		}
 	}
 	counted := true

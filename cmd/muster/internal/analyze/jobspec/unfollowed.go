@@ -47,7 +47,7 @@ func (r *scriptReader) otherWord(at place, word string, isProgram bool) {
 	switch {
 	case slices.Contains(unread, word) || isProgram && slices.Contains(unread, path.Base(word)):
 		r.skipProgram(at, path.Base(word))
-		r.convertsForCharliecloud = r.convertsForCharliecloud || strings.HasPrefix(path.Base(word), "ch-")
+		r.handlesImages = true
 	case cromwellJar.MatchString(word):
 		r.skipProgram(at, "Cromwell")
 	case startsContainer.MatchString(word):
@@ -137,14 +137,21 @@ func (r *scriptReader) isCounted(ref string) bool {
 	return slices.ContainsFunc(r.job.Images, func(i Image) bool { return same(i.Ref) }) || slices.ContainsFunc(slices.Collect(maps.Keys(r.written)), same)
 }
 
-// assumeNamedSIF counts the SIF that a step passes to an unknown program, if the script has no other image.
+// assumeNamedSIF counts the SIF that steps pass to an unknown program, if the script has no other image and no program that handles images.
 func (r *scriptReader) assumeNamedSIF() {
-	if len(r.job.Images) > 0 || len(r.named) != 1 {
+	if len(r.job.Images) > 0 || len(r.named) == 0 || r.handlesImages {
 		return
 	}
-	if m := r.named[0]; m.at.launched && isSIF(m.ref) && !strings.Contains(m.ref, "$") {
-		r.job.note(fmt.Sprintf("Line %d names %.80q in a command that is not understood, which is assumed to start it.", m.at.line, m.ref))
-		r.use(m.at, r.trace(m.ref))
+	ref := r.named[0].ref
+	isOnlyOne := !slices.ContainsFunc(r.named, func(m mention) bool { return m.ref != ref })
+	if !isOnlyOne || !isSIF(ref) || strings.Contains(ref, "$") {
+		return
+	}
+	for _, m := range r.named {
+		if m.at.launched {
+			r.job.note(fmt.Sprintf("Line %d names %.80q in a command that is not understood, which is assumed to start it.", m.at.line, ref))
+			r.use(m.at, r.trace(ref))
+		}
 	}
 }
 

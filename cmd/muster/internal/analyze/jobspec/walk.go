@@ -141,7 +141,8 @@ func (w walker) walk(node syntax.Node, f flow) {
 		w.loop(n, f)
 		return
 	case *syntax.WhileClause:
-		if w.takesNoOptions && parsesOptions(n) {
+		if w.takesNoOptions && f.depth == 0 && parsesOptions(n) {
+			w.forgetRequiredBy(n)
 			return
 		}
 		f.inLoop = true
