@@ -138,7 +138,7 @@ func aboutPause(w control.Work) string {
 	if w.Write.Seconds() < enough*w.Paused.Seconds() {
 		return ""
 	}
-	return ", during a write to its disk, which may have stalled"
+	return ", perhaps because its disk stalled"
 }
 
 // slowLink returns the node whose own link explains some seconds, or "".

@@ -180,8 +180,9 @@ func (r *Report) missedFirstStep(v *visit) bool {
 
 func (r *Report) noteMissedFirstStep(run []*visit) {
 	var nodes []string
+	first := run[slices.IndexFunc(run, func(v *visit) bool { return v.Step == r.Step })]
 	for _, v := range run {
-		if r.missedFirstStep(v) {
+		if r.missedFirstStep(v) && first.Nodes >= v.Nodes { // a smaller step may have run on other nodes
 			nodes = append(nodes, v.State.Host)
 		}
 	}

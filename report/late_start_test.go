@@ -126,3 +126,35 @@ func TestPauseDuringAWriteMayBeTheDisks(t *testing.T) {
 		}
 	}
 }
+
+func TestSmallerFirstStepIsNoMissingRecord(t *testing.T) {
+	stage, hosts := withOneLateMount(control.Phase{})
+	hosts[0].Records[0].Step, hosts[0].Records[0].Nodes = "0", 1
+	for _, h := range hosts[1:] {
+		h.Records[0].Step, h.Records[0].Began = "1", began.Add(time.Minute)
+	}
+	if r, err := report.Of(stage, hosts, 0); err != nil || len(r.Notes) > 0 || strings.Contains(fmt.Sprint(r.Delays), "began later") {
+		t.Errorf("%+v, %v", r, err)
+	}
+}
+
+// A restarted agent adds to the reads of a record, but not to their periods.
+func TestReadsWithoutAPeriodLeaveTheWaitForOtherNodes(t *testing.T) {
+	stage, hosts := withOneLateMount(control.Phase{Start: second, End: 2 * second})
+	hosts[0].Records[0].Waits.Reads += 5 * second
+	r, err := report.Of(stage, hosts, 0)
+	if err != nil {
+		t.Fatal(err)
+	}
+	near(t, "waiting", r.Waiting, 4*7+5)
+}
+
+// What another job fetches on the same node counts as cached.
+func TestReadsBehindAnotherJobOnTheSameNode(t *testing.T) {
+	r := onOneNode(t, 1, func(_ int, c *control.Record) {
+		c.State.Bytes, c.Work, c.Waits = control.Sources{Store: 100e6}, control.Work{}, control.Waits{Reads: 8 * second, Following: 8 * second}
+	})[0]
+	if r.Reads.Source != "download of another job or step" {
+		t.Errorf("%+v", r.Reads)
+	}
+}

@@ -413,6 +413,7 @@ func TestEquallySlowLinksCastDoubtOnTheRegistry(t *testing.T) {
 		r.State.Took, r.State.Phases, r.State.Bytes, r.Work = n.took, nil, control.Sources{Origin: n.origin, Peer: 24e6}, n.start
 		r.Waits = control.Waits{Reads: 6500 * ms, Origin: n.later.Origin - n.start.Origin, Work: n.later}
 	}
+	hosts[2].Records[0].Waits.Reads = 6900 * ms
 	r, err := report.Of(stage, hosts, 0)
 	if err != nil || !strings.HasSuffix(r.Delays[0].Cause, "unless a node's link was slow") {
 		t.Errorf("%+v, %v", r.Delays, err)

@@ -79,7 +79,7 @@ func (e explainer) readSource() string {
 	// Reads may have waited for a node that was still starting, so the origin must explain all of that time, and not only half.
 	toExplain := r.Reads.Seconds + e.readsDuringStarts()
 	// A wait for another job's download says something about the origin only if that download has brought most of the data.
-	fetchedLittle := float64(r.Bytes.Origin) < enough*float64(longest.Bytes.Origin+longest.Bytes.Peer)
+	fetchedLittle := float64(r.Bytes.Origin) < enough*float64(longest.Bytes.Origin+longest.Bytes.Peer+longest.Bytes.Store)
 	followed := !isOriginFast && fetchedLittle &&
 		e.waitedForOrigin(toExplain, e.hostsDuringReads(), func(v *visit) float64 { return (v.Waits.Origin + v.Waits.Following).Seconds() })
 	switch {

@@ -243,7 +243,7 @@ func lostOnLink(h Host, mid worked) float64 {
 	hasOnlySlowPeers := h.readsFiles && h.Work.SlowestPeer.OthersRate > 0 // a fast file system says nothing about the link to them
 	isClearedByOrigin := w.origins > faster*w.pace && !hasOnlySlowPeers
 	carried := w.pace
-	if !h.readsFiles { // the origin's data may have taken a part of the link meanwhile
+	if !h.readsFiles && h.Work.Origin > 0 { // the origin's data may have taken a part of the link meanwhile
 		carried = max(carried, rate(h.Work.Paced+h.fetched(), max(h.Work.Peer, h.Work.Origin).Seconds()))
 	}
 	if w.pace == 0 || carried >= lower*usual || isClearedByOrigin {

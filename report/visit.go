@@ -88,7 +88,7 @@ func newVisit(c control.Record) *visit {
 	return v
 }
 
-// timedReadsOf returns the periods of a record's reads. Those that it has omitted are taken to follow the last one.
+// timedReadsOf returns the periods of a record's reads. If their list is full, the others are taken to follow the last one.
 func timedReadsOf(c control.Record) (reads []span) {
 	at := func(offset time.Duration) int64 { return instant(c.Began) + int64(min(max(offset, 0), maxOffset)) }
 	omitted := c.Waits.Reads
@@ -97,7 +97,7 @@ func timedReadsOf(c control.Record) (reads []span) {
 			reads, omitted = append(reads, s), omitted-time.Duration(s.Len())
 		}
 	}
-	if len(reads) > 0 {
+	if len(reads) >= control.MaxReadPeriods {
 		reads[len(reads)-1].End += int64(min(max(omitted, 0), maxOffset))
 	}
 	return interval.Union(reads)
@@ -234,6 +234,7 @@ func (v *visit) addRetry(next *visit) {
 		v.failure = next.failure
 	}
 	v.State.Bytes, v.State.Sent = v.State.Bytes.Add(earlier.State.Bytes), v.State.Sent+earlier.State.Sent
+	v.Work.OriginLater += earlier.State.Bytes.Origin // Work covers only the last attempt
 	v.Waits.Reads += earlier.Waits.Reads
 	v.share.Start, v.share.Reads = v.share.Start+next.share.Start, v.share.Reads+next.share.Reads
 	v.divided, v.reading = append(v.divided, next.divided...), append(v.reading, next.reading...)

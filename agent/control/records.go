@@ -55,7 +55,7 @@ type Work struct {
 	Origin  time.Duration `json:"origin"`  // waiting for the origin
 	Peer    time.Duration `json:"peer"`    // pieces were on their way from other hosts
 	Paced   int64         `json:"paced"`   // bytes of these pieces
-	// OriginLater is the part of the node's bytes from the origin that arrived after Origin was measured.
+	// OriginLater is the part of the node's bytes from the origin that Origin does not cover, such as those after the start.
 	OriginLater int64 `json:"originLater,omitempty"`
 	// SlowestPeer is the part of Peer and Paced of the peer that was waited for longest. In Waits, it covers only the time
 	// since the node became ready.

@@ -39,6 +39,9 @@ type StartWait struct {
 	LaterHelper      time.Duration `json:"laterHelper,omitempty"`
 }
 
+// MaxReadPeriods limits StartWait.Reads.
+const MaxReadPeriods = 32
+
 // A WaitShare is a stage's part of the time that its node has lost. Stages that wait at once, of any job, divide that time equally.
 type WaitShare struct {
 	Start time.Duration `json:"start"` // of StartWait.Spans

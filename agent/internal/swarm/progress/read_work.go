@@ -12,7 +12,6 @@ import (
 const (
 	minExplainedReads = time.Second // the shortest wait of reads for which reports name a source
 	keptReadPeriods   = 256
-	firstReadPeriods  = 32 // of the kept ones, for the record
 )
 
 // A period is in nanoseconds since Tracker.Began.
@@ -29,15 +28,18 @@ type readWork struct {
 
 // addPeriod notes when reads have waited.
 func (r *readWork) addPeriod(p period, pausedDuring func(period) time.Duration) {
+	if n := len(r.periods); n > 0 && p.Start > r.periods[n-1].End && p.Start-r.periods[n-1].End < int64(time.Millisecond) {
+		p.Start = r.periods[n-1].End // a mount reports a long wait in parts, which do not meet exactly
+	}
 	r.periods = interval.Union(append(r.periods, p))
 	if len(r.periods) > keptReadPeriods {
-		r.pausedBetween += pausedDuring(r.periods[firstReadPeriods])
-		r.periods = slices.Delete(r.periods, firstReadPeriods, firstReadPeriods+1)
+		r.pausedBetween += pausedDuring(r.periods[control.MaxReadPeriods])
+		r.periods = slices.Delete(r.periods, control.MaxReadPeriods, control.MaxReadPeriods+1)
 	}
 }
 
 func (r *readWork) firstPeriods() (first []control.Phase) {
-	for _, p := range r.periods[:min(len(r.periods), firstReadPeriods)] {
+	for _, p := range r.periods[:min(len(r.periods), control.MaxReadPeriods)] {
 		first = append(first, control.Phase{Start: time.Duration(p.Start), End: time.Duration(p.End)})
 	}
 	return first

@@ -206,3 +206,16 @@ func TestPauseThatIsNoticedAfterTheReports(t *testing.T) {
 		}
 	})
 }
+
+func TestPartsOfALongReadWaitFormOnePeriod(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		p := New("node", func() (time.Duration, int64) { return 0, 0 }, neverPaused)
+		for range 100 {
+			time.Sleep(time.Second + time.Microsecond)
+			p.AddReadWait(new(telemetry.Waiting), time.Second, time.Now())
+		}
+		if w, _ := p.StartWait(); len(w.Reads) != 1 || w.Reads[0].End < 100*time.Second {
+			t.Errorf("%v", w.Reads)
+		}
+	})
+}
