@@ -244,6 +244,9 @@ func (r *Report) add(v *visit, e *Earlier) {
 		if measured(c).Released > 0 {
 			h.Error = cmp.Or(h.Error, "the job ended before the image was ready")
 		}
+		if c.Agentless {
+			h.Error = cmp.Or(h.Error, "it was killed before the image was ready, or is still waiting")
+		}
 		h.Error = cmp.Or(h.Error, "not ready yet: "+c.State.Phase)
 	}
 	r.Hosts = append(r.Hosts, h)

@@ -134,6 +134,7 @@ func (p Opener) openWhole(ctx context.Context, name string, ref origin.Reference
 	record := newSoloRecord(s.launch, ref.String())
 	if recordsItself {
 		record.observe(&o, p.fromCaches)
+		record.draft(control.PartPull)
 	}
 	img, err := p.fromOwnSources(ctx, name, ref, o, false)
 	err = p.causeOf(err, agentErr)
@@ -143,6 +144,7 @@ func (p Opener) openWhole(ctx context.Context, name string, ref origin.Reference
 		} else if recordsItself {
 			record.record.State.Over = errors.Is(ctx.Err(), context.Canceled)
 			record.failed(err)
+			record.checkpoint.Stop()
 		}
 		return nil, nil, err
 	}

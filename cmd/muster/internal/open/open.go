@@ -94,6 +94,7 @@ func (p Opener) Open(ctx context.Context, l *launch.Launch, name string, o image
 	if l != nil && l.Job != "" {
 		p.solo = newSoloRecord(*l, ref.String())
 		p.solo.observe(&o, p.fromCaches)
+		defer p.solo.checkpoint.Stop()
 		if len(l.Nodes) > 0 && !p.shares(o) {
 			p.joinStage(p.solo, *l, "unshared")
 		}

@@ -45,13 +45,20 @@ type soloRecord struct {
 	fetching stopwatch.Stopwatch // runs while a request for layer data is in progress
 	silence  originSilence
 
-	// The attempts to share the image that have failed, the end of the last one, and its error.
-	attempts     []control.Phase
-	aloneFrom    time.Duration
-	failure      string
+	checkpoint *jobswarm.Checkpoint // set by observe
+	stepNodes  int
+
+	sharingAttempts
 	wentDirect   bool // the node has turned to the image's origin
 	endedAtAgent bool // the start was cancelled while the agent, which has the record, was staging the image
 	wasRefused   bool // by the agent or the other tasks, whose record then says that the start has failed
+}
+
+// sharingAttempts are the attempts to share an image that have failed, the end of the last one, and its error.
+type sharingAttempts struct {
+	attempts  []control.Phase
+	aloneFrom time.Duration
+	failure   string
 }
 
 // record completes the record of a start. A swarm records what it has staged, and its own failures.
@@ -167,7 +174,7 @@ func newSoloRecord(l launch.Launch, name string) *soloRecord {
 	host, _ := os.Hostname() // Ignore the error: the host name is optional in a report.
 	host, _, _ = strings.Cut(host, ".")
 	job, host := l.Job, cmp.Or(l.Self, host)
-	s := &soloRecord{record: control.Record{
+	s := &soloRecord{stepNodes: len(l.Nodes), record: control.Record{
 		ID: job + "/" + rand.Text(), Job: job, Image: name, UID: int64(os.Geteuid()), Asked: control.Mounted, Hosts: []string{host},
 		Step:  launch.Environment(os.Environ()).InnerFluxJob(),
 		Began: time.Now(), State: control.HostState{Host: host, Phase: control.PhaseDone, Ready: control.Mounted},
@@ -176,10 +183,10 @@ func newSoloRecord(l launch.Launch, name string) *soloRecord {
 	return s
 }
 
-// observe makes an image that is opened with o report its waits. For fromCaches, see jobswarm.Recorder.
+// observe makes an image that is opened with o report its waits, and starts the checkpoint. For fromCaches, see jobswarm.Recorder.
 func (s *soloRecord) observe(o *image.Options, fromCaches *atomic.Int64) {
 	notifyCaller := o.OnFetch
-	s.FromCaches = fromCaches
+	s.FromCaches, s.checkpoint = fromCaches, jobswarm.StartCheckpoint(SlowStart-s.Launch.Waited.Total(), s.stepNodes)
 	o.OnReadWait = s.ReadWait
 	o.OnFetch = func(e fetch.Event) {
 		switch e.Kind {
@@ -218,22 +225,56 @@ func (s *soloRecord) failed(err error) {
 	if origin.Unavailable(err) {
 		state.Code, w.Resolving = control.CodeUnreachable, state.Took
 	}
-	if state.Over { // its error only says where it was cancelled
-		state.Error = "it was cancelled before the image was ready"
-	}
 	part := ""
-	if state.Over && s.fetching.Elapsed() > (state.Took-s.aloneFrom)/2 {
-		part = control.PartDownload
+	if state.Over { // its error only says where it was cancelled
+		jobswarm.MarkCancelled(state)
+		part = s.unfinishedPart(state.Took - s.aloneFrom)
 	}
 	s.endStart(w, part)
 }
 
+// unfinishedPart names an attempt that has lasted for some time without mounting the image.
+func (s *soloRecord) unfinishedPart(lasted time.Duration) string {
+	if s.fetching.Elapsed() > lasted/2 {
+		return control.PartDownload
+	}
+	return ""
+}
+
+// draft makes the checkpoint describe the attempt that begins now, and returns it. For part, see endStart. s may be nil.
+func (s *soloRecord) draft(part string) *jobswarm.Checkpoint {
+	if s == nil {
+		return nil
+	}
+	before, earlier := s.record, s.sharingAttempts
+	s.checkpoint.Follow(s.Launch, func() []control.Record {
+		r := before
+		r.State.Phase, r.State.Ready, r.State.Took = control.PhaseWaiting, "", time.Since(r.Began)
+		last := cmp.Or(part, s.unfinishedPart(r.State.Took-earlier.aloneFrom))
+		r.StartWait = s.waitAfter(earlier, control.StartWait{}, last, r.State.Took)
+		return []control.Record{r}
+	})
+	return s.checkpoint
+}
+
+// leaveToAgent keeps the checkpoint from saving a wait that the node's agent records. s may be nil.
+func (s *soloRecord) leaveToAgent() {
+	if s != nil {
+		s.checkpoint.Follow(s.Launch, nil)
+	}
+}
+
+// waitAfter completes w for a start whose last span has followed some attempts, and has lasted until end.
+func (s *soloRecord) waitAfter(earlier sharingAttempts, w control.StartWait, part string, end time.Duration) *control.StartWait {
+	w.IdleNodes, w.Downtime = launch.Environment(os.Environ()).IdleNodes(), s.silence.Elapsed()
+	w.Spans = append(slices.Clone(earlier.attempts), control.Phase{Name: part, Start: earlier.aloneFrom, End: end})
+	w.Resolving, w.Fetching, w.Failure = max(0, w.Resolving-earlier.aloneFrom), s.fetching.Elapsed(), earlier.failure
+	return &w
+}
+
 // endStart completes the record. part names the last span; if it is empty, reports divide that span into the phases of a start.
 func (s *soloRecord) endStart(w control.StartWait, part string) {
-	w.IdleNodes, w.Downtime = launch.Environment(os.Environ()).IdleNodes(), s.silence.Elapsed()
-	w.Spans = append(s.attempts, control.Phase{Name: part, Start: s.aloneFrom, End: s.record.State.Took})
-	w.Resolving, w.Fetching, w.Failure = max(0, w.Resolving-s.aloneFrom), s.fetching.Elapsed(), s.failure
-	s.record.StartWait = &w
+	s.record.StartWait = s.waitAfter(s.sharingAttempts, w, part, s.record.State.Took)
 	if isNoticeable(s.Launch.Waited, s.record.State.Took) || s.record.State.Fallback != "" || s.wasRefused || part == control.PartPull {
 		lifecycle.WaitBriefly(s.Save)
 	}
@@ -253,6 +294,7 @@ func (s *soloRecord) pulled(img *image.Image, fallback string) {
 	s.describe(img)
 	s.record.State.Fallback = fallback
 	s.endStart(control.StartWait{}, control.PartPull)
+	s.checkpoint.Stop()
 }
 
 // opened adds the image's details and timings to the record. Call it before serving the image.

@@ -77,12 +77,55 @@ func TestCancelledDownloadIsNoFailure(t *testing.T) {
 		time.Sleep(7 * time.Second)
 		s.record.State.Over = true
 		s.failed(context.Canceled)
+		s.checkpoint.Stop()
 		var r *report.Report
 		err := jobswarm.History{}.Records(t.Context(), control.RecordsRequest{Job: "slurm-7"}, func(e control.RecordsEvent) {
 			r, _ = report.Of(e.Stages[0], e.Hosts, 0)
 		})
 		if err != nil || r.Waiting != 7 || len(r.Delays) != 1 || !strings.Contains(r.Delays[0].Cause, "registry was the bottleneck") {
 			t.Errorf("%+v, %v", r, err)
+		}
+	})
+}
+
+// A report may be made at any moment, as after a SIGKILL. The start first waits for other nodes, and then for the registry.
+func TestCheckpointFollowsASlowStart(t *testing.T) {
+	t.Setenv("HOME", t.TempDir())
+	t.Setenv("XDG_STATE_HOME", t.TempDir())
+	synctest.Test(t, func(t *testing.T) {
+		reported := func() (waiting float64, records int) {
+			_ = jobswarm.History{}.Records(t.Context(), control.RecordsRequest{Job: "slurm-7"}, func(e control.RecordsEvent) {
+				all, _ := report.OfJob(e.Stages, e.Hosts, 0)
+				for _, r := range all {
+					waiting += r.Waiting
+				}
+				records = len(e.Hosts)
+			})
+			return waiting, records
+		}
+		var o image.Options
+		began, s := time.Now(), newSoloRecord(launch.Launch{Job: "slurm-7", Self: "n1"}, "127.0.0.1:1/app:1")
+		watch := func(d time.Duration) {
+			for end := time.Now().Add(d); time.Now().Before(end); {
+				time.Sleep(700 * time.Millisecond)
+				synctest.Wait()
+				got, _ := reported()
+				want := time.Since(began).Seconds()
+				if isTooLow := want >= SlowStart.Seconds() && got < want-max(0.5, want/10); isTooLow || got > want {
+					t.Errorf("after %.1f s, the report has %.1f", want, got)
+				}
+			}
+		}
+		s.observe(&o, nil)
+		s.draft(control.PartRendezvous)
+		watch(5 * time.Second)
+		s.sharingFailed(jobswarm.ErrNoPeers)
+		s.draft("")
+		watch(time.Minute)
+		s.failed(origin.ErrUnreachable)
+		s.checkpoint.Stop()
+		if got, records := reported(); math.Abs(got-time.Since(began).Seconds()) > 0.01 || records != 1 {
+			t.Errorf("after %v, %d records have %.1f s", time.Since(began), records, got)
 		}
 	})
 }

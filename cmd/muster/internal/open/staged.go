@@ -145,6 +145,7 @@ func (s *start) open(ctx context.Context) (img *image.Image, leave func(), err e
 		if s.solo != nil {
 			s.solo.wentDirect = true
 		}
+		s.solo.draft("")
 		if s.isLike(s.tasksErr, origin.ErrUnreachable) && s.wrappersCopyIsNewer() { // the one version that all nodes have
 			s.options.LastDigest = ""
 		}
@@ -215,6 +216,7 @@ func (s *start) fromAgent(ctx context.Context, way route) (*image.Image, func(),
 	q.OwnCopy, q.OwnCopyIsShared = s.ownCopy(), s.nodesReadOneCache()
 	q.LastUsed, q.LastUsedSince = s.lastUsed()
 	wasCancelled := ctx.Err() != nil
+	s.solo.leaveToAgent()
 	img, leave, err := s.lease(ctx, q, o)
 	if s.solo != nil {
 		s.solo.endedAtAgent = !wasCancelled && ctx.Err() != nil

@@ -8,6 +8,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/store"
@@ -55,7 +56,7 @@ func (s *start) fromTasks(ctx context.Context, way route) (*image.Image, func(),
 	}
 	if way == withTasks {
 		began := time.Now()
-		j.Downloads = new(atomic.Bool)
+		j.Downloads, j.Checkpoint = new(atomic.Bool), s.solo.draft(control.PartRendezvous)
 		img, leave, err := join(ctx, o)
 		s.downloadsWithTasks = j.Downloads.Load()
 		heldUp := s.earlierStarts > 0 && time.Since(began) >= SlowStart
@@ -63,6 +64,7 @@ func (s *start) fromTasks(ctx context.Context, way route) (*image.Image, func(),
 		return img, leave, err
 	}
 
+	s.solo.draft("")
 	j.Background = new(atomic.Bool)
 	j.Background.Store(true)
 	var shared *image.Image

@@ -44,7 +44,7 @@ const pageBody = `{{range .}}{{$isPart := .Total}}{{$subject := subject .}}{{wit
 {{end}}{{range .Reports}}{{$r := .}}<h1>{{if $isPart}}A stage of job{{else}}Job{{end}} {{nameOf .}} waited {{waiting .}} for its image</h1>
 <p>{{.Image}} {{outcome .}}, {{when .Began}}.</p>
 {{with readCost .}}<p>{{.}}</p>
-{{end}}<p class="note">The last node began {{seconds .StartSkew}} after the first; the median node took {{seconds .Median}}, slowest ÷ median {{two .Ratio}}; {{clocks .}}.
+{{end}}<p class="note">The last node began {{seconds .StartSkew}} after the first; {{if .Ready}}the median node took {{seconds .Median}}, slowest ÷ median {{two .Ratio}}; {{end}}{{clocks .}}.
 {{waitingCost .}} {{totalCost . $subject}}{{with overlap .}} {{.}}{{end}}{{if .Prologs}} The job's prologs took {{one .Prologs}} node-seconds.{{end}}
 {{if .Size}}The image has {{bytes .Size}} in {{count .Layers "layer"}}. Of all nodes' copies, {{bytes .Bytes.Origin}} came from the {{originOf .Image}} in {{.Bytes.OriginRequests}} requests, {{bytes .Bytes.Peer}} from other nodes, and {{bytes .Bytes.Store}} was cached.{{end}}</p>
 {{if .Reuse}}<p class="note">{{reuseNote .}}.</p>

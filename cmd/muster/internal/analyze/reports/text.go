@@ -190,8 +190,11 @@ func readCost(r *report.Report) string {
 }
 
 func printTotals(w io.Writer, r *report.Report) {
-	fmt.Fprintf(w, "\n  last node began %s after the first; median node took %s, slowest ÷ median %.2f; %s\n",
-		units.ExactSeconds(r.StartSkew), units.ExactSeconds(r.Median), r.Ratio, clocks(r))
+	fmt.Fprintf(w, "\n  last node began %s after the first; ", units.ExactSeconds(r.StartSkew))
+	if r.Ready > 0 {
+		fmt.Fprintf(w, "median node took %s, slowest ÷ median %.2f; ", units.ExactSeconds(r.Median), r.Ratio)
+	}
+	fmt.Fprintln(w, clocks(r))
 	if r.Size > 0 {
 		share := float64(r.Bytes.Origin) / float64(r.Size)
 		fmt.Fprintf(w, "  image %s in %s, for each node; %.2f times from the %s in %d requests, %s from other nodes, %s cached\n",

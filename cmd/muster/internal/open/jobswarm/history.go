@@ -57,7 +57,7 @@ func shortKey(s string) string { return store.Key(s)[:16] }
 // saveRecords writes this node's records. A failure only costs the report.
 func saveRecords(l launch.Launch, records []control.Record) {
 	for _, r := range records {
-		if err := saveRecord(l, beginEarlier(r, l.Waited)); err != nil {
+		if _, err := saveRecord(l, beginEarlier(r, l.Waited), r.ID+" "+l.Self); err != nil {
 			slog.Debug("the job will be missing from reports", "cause", err)
 		}
 	}
@@ -93,10 +93,11 @@ func shift(phases []control.Phase, d time.Duration) (shifted []control.Phase) {
 	return shifted
 }
 
-func saveRecord(l launch.Launch, r control.Record) error {
+// saveRecord replaces the job's record that has the same name.
+func saveRecord(l launch.Launch, r control.Record, name string) (path string, _ error) {
 	root, err := HistoryDir()
 	if err != nil {
-		return err
+		return "", err
 	}
 	position := slices.Index(l.Nodes, l.Self)
 	r.Bound = -1 // nobody compares the nodes' clocks
@@ -105,21 +106,21 @@ func saveRecord(l launch.Launch, r control.Record) error {
 	}
 	b, err := json.Marshal(storedRecord{recordVersion, r})
 	if err != nil {
-		return err
+		return "", err
 	}
 	dir := filepath.Join(root, shortKey(l.Job))
 	if err := os.MkdirAll(dir, 0o700); err != nil {
-		return err
+		return "", err
 	}
-	file := filepath.Join(dir, shortKey(r.ID+" "+l.Self)+".json")
+	file := filepath.Join(dir, shortKey(name)+".json")
 	if err := os.WriteFile(file+".new", b, 0o600); err != nil {
-		return errors.Join(err, os.Remove(file+".new"))
+		return "", errors.Join(err, os.Remove(file+".new"))
 	}
 	// Remove old jobs only when adding a file, because replacing a file does not make the history grow. Only node 0 does this cleanup.
 	if _, err := os.Stat(file); position == 0 && err != nil {
 		defer prune(root, dir)
 	}
-	return os.Rename(file+".new", file)
+	return file, os.Rename(file+".new", file)
 }
 
 // prune removes the oldest jobs other than current, until the rest have at most keptRecords files. The more jobs there are, the more

@@ -60,6 +60,8 @@ type Options struct {
 	FromCaches *atomic.Int64 // see Recorder
 	// Downloads, if not nil, is set if no node has offered the image, and this one has had to fetch some of it.
 	Downloads *atomic.Bool
+	// Checkpoint, if not nil, describes the rendezvous already. Join makes it follow the shared download.
+	Checkpoint *Checkpoint
 }
 
 // Join opens an image together with the launch's other nodes, which make the same call. Close the image before calling leave.
@@ -82,6 +84,9 @@ func Join(ctx context.Context, j Options, q control.StageRequest, o image.Option
 	hasAll, hasPart := m.Offer(j.Cached)
 	stop := r.coordinate()
 	defer func() {
+		if err != nil && ctx.Err() != nil {
+			j.Checkpoint.Cancel()
+		}
 		if err != nil {
 			stop()
 			m.Close()
@@ -125,6 +130,7 @@ func Join(ctx context.Context, j Options, q control.StageRequest, o image.Option
 	recorder := &Recorder{Launch: l, FromCaches: j.FromCaches}
 	recorder.Records = func(time.Duration) []control.Record { return j.recordsOf(m, *fallback.Load()) }
 	o.OnReadWait = recorder.ReadWait
+	j.Checkpoint.Follow(l, func() []control.Record { return j.recordsOf(m, *fallback.Load()) })
 	img, err := m.Open(opening, q, o)
 	ranFromCache := err != nil && ctx.Err() != nil && j.isInBackground() // the other nodes' records name this one
 	if ranFromCache {
