@@ -3,6 +3,7 @@ package jobspec
 import (
 	"cmp"
 	"fmt"
+	"path"
 	"regexp"
 	"slices"
 	"strings"
@@ -52,7 +53,7 @@ var (
 	}
 
 	// inertVerbs of the engines neither fetch nor start an image.
-	inertVerbs = strings.Fields(`exec images info inspect kill login logs migrate ps rm rmi stop version wait`)
+	inertVerbs = strings.Fields(`exec images info inspect kill login logs migrate ps push rm rmi stop version wait`)
 
 	// forShifter matches a script whose --image is Shifter's option and not muster's.
 	forShifter = regexp.MustCompile(`(?m)^([^#\n]*[\s"'/=(])?shifter([\s"']|$)|^#SBATCH.*--(module[= ]|image[= ]"?docker:\w[\w.-]*[/:])`)
@@ -79,8 +80,10 @@ func (r *scriptReader) charliecloud(at place, args []string) {
 	_, operands := charliecloudSyntax.parse(args)
 	if len(operands) > 0 && sourceOf(operands[0]).route == SharedFile && !r.handlesImages {
 		file := r.file(at, operands[0])
-		isNamedFile := origin.HasImageExtension(file) && !strings.Contains(file, "$")
-		if isNamedFile || r.exists(file) {
+		isLastingDir := path.IsAbs(file) && !temporaryPath.MatchString(file)
+		isImage := origin.HasImageExtension(file) || isLastingDir
+		isNamed := isImage && !strings.Contains(file, "$")
+		if isNamed || r.exists(file) {
 			s = r.trace(file)
 		}
 	}
