@@ -68,7 +68,7 @@ func (e explainer) readSource() string {
 			hosts[i].Work = control.Work{}
 		}
 	}
-	writer := slices.MaxFunc(e.run, func(a, b *visit) int { return cmp.Compare(a.Waits.Work.Write, b.Waits.Work.Write) })
+	writer := slices.MaxFunc(e.run, func(a, b *visit) int { return cmp.Compare(onDisk(a.Waits.Work), onDisk(b.Waits.Work)) })
 	isOriginFast := e.mostFetchersFinishedEarly()
 	longest := hosts[slices.IndexFunc(hosts, func(h Host) bool { return h.Host == r.Reads.Host })]
 	mayBeOwnLink := receivesSlowly(longest, workOf(longest).origins, r.Reads.Seconds)
@@ -85,7 +85,7 @@ func (e explainer) readSource() string {
 	switch {
 	case paused != "":
 		return sourcePaused + paused
-	case writer.Waits.Work.Write.Seconds() >= max(slowStart, r.Reads.Seconds*3/4): // other jobs' writes count too
+	case onDisk(writer.Waits.Work) >= max(slowStart, r.Reads.Seconds*3/4): // other jobs' writes count too
 		return sourceDisk + writer.State.Host
 	case e.originWasDownForReads():
 		return originOf(r.Image)
@@ -115,12 +115,17 @@ func (e explainer) readSource() string {
 		return originOf(r.Image)
 	case awaitedOrigin:
 		return sourceUnknown
-	case longest.Bytes.Peer > 0 && !hasNoPeerData(longest.Bytes):
+	case longest.Bytes.Peer > 0 && !hasNoPeerData(longest.Bytes) && mayHaveAwaitedPeers(longest):
 		return sourcePeers
 	case r.Bytes.Store >= r.Size && r.Size > 0 && !slices.ContainsFunc(e.witnesses(), (*visit).readDuringDownload):
 		return sourceAgent
 	}
 	return sourceUnknown
+}
+
+// mayHaveAwaitedPeers reports whether a node's peers have measurably delayed its reads. Releases up to 0.3.0 did not measure that.
+func mayHaveAwaitedPeers(h Host) bool {
+	return h.Work == control.Work{} || h.Work.Peer.Seconds()+workOf(h).late >= noticeable*h.ReadWait
 }
 
 // readsDuringStarts returns for how many seconds of the longest wait in reads another node was still waiting for its start.

@@ -60,7 +60,7 @@ type Job struct {
 
 func (sw *Swarm) newJob(id string, q resolve.Request) *Job {
 	j := &Job{
-		ID: id, Progress: progress.New(sw.o.Name, sw.Cache.Written, sw.Node.Measured.Paused), swarm: sw, clock: history.Now(),
+		ID: id, Progress: progress.New(sw.o.Name, sw.Cache, sw.Node.Measured.Paused), swarm: sw, clock: history.Now(),
 		finished: make(chan struct{}), request: newRequest(q), resolution: sw.Resolver.Begin(id), waiting: sw.waitingOf(q),
 	}
 	j.image = &resolvedImage{job: j, loaded: make(chan struct{})}

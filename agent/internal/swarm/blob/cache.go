@@ -29,7 +29,7 @@ type Cache struct {
 	Store                      *store.Store
 	seam.Slot[func(bytes int)] // a test's delay for each write, which simulates a slow disk
 
-	writing  stopwatch.Stopwatch
+	writing  stopwatch.Timeline
 	written  atomic.Int64
 	verified memo.Map[ztoc.BlobRef, bool]
 
@@ -131,6 +131,11 @@ func (c *Cache) Repair() error {
 // Written returns the time in which at least one write was in progress, and the bytes written.
 func (c *Cache) Written() (time.Duration, int64) {
 	return c.writing.Elapsed(), c.written.Load()
+}
+
+// WritingBetween returns the part of a recent period in which at least one write was in progress.
+func (c *Cache) WritingBetween(from, until time.Time) time.Duration {
+	return c.writing.Between(from, until)
 }
 
 // ReadFile returns up to limit bytes of one of the store's small files.

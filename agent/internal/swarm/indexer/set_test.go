@@ -66,7 +66,7 @@ func newJob(t *testing.T, trust Trust, slow ...string) *job {
 		p, err := resolve.New(t.Context(), resolve.Options{Node: x.Node}).NewPlan(q.ID(), encoded)
 		nodetest.Check(t, err)
 		session, err := x.Transfers.NewSession(t.Context(), transfer.Job{
-			Plan: p, Progress: progress.New(x.Node.Name, nodes[i].Cache.Written, x.Node.Measured.Paused),
+			Plan: p, Progress: progress.New(x.Node.Name, nodes[i].Cache, x.Node.Measured.Paused),
 			Request: func() resolve.Request { return q }, Background: j.budgeted.Load, Yields: func() bool { return false },
 		}, generated)
 		nodetest.Check(t, err)

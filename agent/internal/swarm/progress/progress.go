@@ -8,8 +8,6 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/prometheus/procfs"
-
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/internal/await"
 	"github.com/muster-hpc/muster/internal/stopwatch"
@@ -36,7 +34,7 @@ type Tracker struct {
 	Resolving stopwatch.Stopwatch
 
 	firstByte sync.Once
-	written   func() (time.Duration, int64)
+	disk      Disk
 	paused    func(from, until time.Time) time.Duration
 	baseline  usage
 
@@ -52,10 +50,15 @@ type Tracker struct {
 	peersUntilReady    map[string]control.PeerWork // likewise, of PeerPace
 }
 
-// New starts the clock. written returns the node's total cache write time and bytes, and paused the part of a period in which its
-// agent has not run.
-func New(node string, written func() (time.Duration, int64), paused func(from, until time.Time) time.Duration) *Tracker {
-	t := &Tracker{Began: time.Now(), written: written, paused: paused, state: control.HostState{Host: node, Phase: control.PhaseWaiting}}
+// A Disk measures the writes to the node's cache, by all operations.
+type Disk interface {
+	Written() (took time.Duration, bytes int64)
+	WritingBetween(from, until time.Time) time.Duration
+}
+
+// New starts the clock. paused returns the part of a period in which the node's agent has not run.
+func New(node string, disk Disk, paused func(from, until time.Time) time.Duration) *Tracker {
+	t := &Tracker{Began: time.Now(), disk: disk, paused: paused, state: control.HostState{Host: node, Phase: control.PhaseWaiting}}
 	t.baseline = t.usage()
 	return t
 }
@@ -207,7 +210,8 @@ func (t *Tracker) Waits() control.Waits {
 // workForReads returns the measurements until now that may explain the waits of reads. It requires t.mu.
 func (t *Tracker) workForReads() control.Work {
 	work := t.networkWork()
-	work.Write = t.waits.writes
+	load := t.waits.load
+	work.Write, work.Written, work.Busy = t.waits.writes, load.bytesIn(t.waits.writes), load.busyShare()
 	if t.waits.reads > 0 {
 		work.SlowestPeer = t.PeerPace.slowestPeer(t.peersUntilReady)
 	}
@@ -236,31 +240,12 @@ func (t *Tracker) networkWork() control.Work {
 	return control.Work{Origin: origin, Peer: time.Duration(t.PeerPace.waited.Load()), Paced: t.PeerPace.bytes.Load()}
 }
 
-// usage is a sample of the node's cumulative counters.
-type usage struct {
-	write             time.Duration
-	written           int64
-	busy, iowait, all float64 // CPU seconds since boot
-}
-
-func (t *Tracker) usage() (u usage) {
-	u.write, u.written = t.written()
-	if proc, err := procfs.NewDefaultFS(); err == nil {
-		stat, _ := proc.Stat()
-		c := stat.CPUTotal // guest time is included in User and Nice
-		u.busy, u.iowait = c.User+c.Nice+c.System+c.IRQ+c.SoftIRQ+c.Steal, c.Iowait
-		u.all = u.busy + c.Iowait + c.Idle
-	}
-	return u
-}
-
 func (t *Tracker) measure() control.Work {
-	now, then := t.usage(), t.baseline
-	w := t.networkWork()
-	w.Write, w.Written = now.write-then.write, now.written-then.written
+	used, w := t.usage().since(t.baseline), t.networkWork()
+	w.Write, w.Written, w.Busy = used.write, used.written, used.busyShare()
 	w.Paused, w.SlowestPeer = t.paused(t.Began, time.Now()), t.PeerPace.slowestPeer(nil)
-	if all := now.all - then.all; all > 0 {
-		w.Busy, w.IOWait = min(1, (now.busy-then.busy)/all), (now.iowait-then.iowait)/all
+	if used.all > 0 {
+		w.IOWait = used.iowait / used.all
 	}
 	return w
 }

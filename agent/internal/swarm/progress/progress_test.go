@@ -14,8 +14,8 @@ import (
 func TestTimeline(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const s = time.Second
-		written := int64(500) // by earlier jobs
-		p := New("node", func() (time.Duration, int64) { return 0, written }, neverPaused)
+		cache := &disk{written: 500} // by earlier jobs
+		p := New("node", cache, neverPaused)
 		p.Update(func(s *control.HostState) { s.Total = 100 })
 		p.Phase("first")
 		time.Sleep(s)
@@ -23,7 +23,7 @@ func TestTimeline(t *testing.T) {
 		p.FirstByte()
 		p.Cached.Add(10)
 		p.FromPeers.Add(20)
-		written += 20
+		cache.written += 20
 		time.Sleep(s)
 		p.FirstByte()
 		if p.Reach(control.Mounted, control.Warm) || !p.Reach(control.Warm, control.Warm) {
@@ -43,7 +43,7 @@ func TestTimeline(t *testing.T) {
 		// Background fetching counts as bytes, but not toward the cost of the start.
 		time.Sleep(s)
 		p.FromRegistry.Add(70)
-		written += 70
+		cache.written += 70
 		if p.Reach(control.Complete, control.Warm) || p.Reach(control.Mounted, control.Warm) {
 			t.Error("the operation finished twice")
 		}
@@ -55,7 +55,7 @@ func TestTimeline(t *testing.T) {
 }
 
 func TestFailureWakesWatchersAndIsFinal(t *testing.T) {
-	p := New("node", func() (time.Duration, int64) { return 0, 0 }, neverPaused)
+	p := New("node", new(disk), neverPaused)
 	_, before, changed := p.Watch()
 	p.Fail(errors.New("no such image"), control.CodeNotFound)
 	if _, after, next := p.Watch(); !await.Closed(changed) || await.Closed(next) || after <= before {
@@ -92,7 +92,7 @@ func TestOnlyPausesDuringTheDownloadCount(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var paused pauses
 		paused.sleep(time.Hour) // before the job
-		p := New("node", func() (time.Duration, int64) { return 0, 0 }, paused.between)
+		p := New("node", new(disk), paused.between)
 		paused.sleep(time.Second)
 		p.Reach(control.Mounted, control.Mounted)
 		paused.sleep(2 * time.Second)
@@ -105,7 +105,7 @@ func TestOnlyPausesDuringTheDownloadCount(t *testing.T) {
 }
 
 func TestWorkLeavesOutWhatTheRegistrySentLater(t *testing.T) {
-	p := New("node", func() (time.Duration, int64) { return 0, 0 }, neverPaused)
+	p := New("node", new(disk), neverPaused)
 	p.FromRegistry.Add(100)
 	before := p.Work().OriginLater
 	p.Reach(control.Mounted, control.Mounted)

@@ -39,7 +39,8 @@ type waitLog struct {
 	lastRead    time.Duration // when reads were last reported
 	streak      time.Duration // for which reads had waited without a pause by then
 	writes      time.Duration // of the node's cache, while reads waited
-	written     time.Duration // the node's write time from the operation's start until lastRead
+	load        usage         // of the node, from the operation's start until about lastRead
+	loadAt      time.Duration // when that was sampled
 	work        readWork
 
 	startAccount, readAccount timeshare.Account // guarded by the node's telemetry.Waiting
@@ -167,30 +168,29 @@ func (t *Tracker) AddReadWait(metric *telemetry.Waiting, length time.Duration, e
 	w, end := &t.waits, ended.Sub(t.Began)
 	length = min(length, end)
 	added, now := w.readPeriods.Add(end-length, end), max(end, w.lastRead)
-	written, _ := t.written()
-	written -= t.baseline.write
-	since := w.lastRead
-	if since == 0 && t.work != nil {
-		since, w.written = t.state.Took, t.work.Write
-	}
-	if added > 0 { // assume that the writes were spread evenly
-		w.writes += time.Duration(float64(written-w.written) * float64(added) / float64(max(added, now-since)))
-	}
-	w.written = written
 	if added > 0 {
 		if pause := now - w.lastRead - added; pause >= time.Second {
 			w.streak = 0
 		}
 		w.streak += added
 		t.noteDowntime(w.streak)
-	}
-	w.reads, w.lastRead = w.reads+added, now
-	if added > 0 {
+		t.noteWrites(ended, length, added)
+		w.reads += added
 		w.work.addPeriod(period{Start: int64(end - length), End: int64(end)}, t.pausedDuring)
 		w.work.addTotals(t.workForReads(), added+time.Since(ended))
 	}
+	w.lastRead = now
 	metric.Add(&w.readAccount, length, ended)
 	return added
+}
+
+// noteWrites adds the node's writes during a wait of reads, of which only some time is new.
+func (t *Tracker) noteWrites(ended time.Time, length, added time.Duration) {
+	w := &t.waits
+	w.writes += time.Duration(float64(t.disk.WritingBetween(ended.Add(-length), ended)) * added.Seconds() / length.Seconds())
+	if now := time.Since(t.Began); now-w.loadAt >= time.Second/2 { // one report may have many periods
+		w.load, w.loadAt = t.usage().since(t.baseline), now
+	}
 }
 
 // awaitedDowntime returns as much of the registry's downtime as the job may have waited for: in its spans, or in reads that have

@@ -7,6 +7,7 @@ import (
 
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/internal/swarm/telemetry"
+	"github.com/muster-hpc/muster/internal/stopwatch"
 )
 
 // The prolog stops waiting after 10 s.
@@ -20,7 +21,7 @@ func TestStepTakesOverFromProlog(t *testing.T) {
 		{10 * s, 8 * s, 8 * s},
 	} {
 		synctest.Test(t, func(t *testing.T) {
-			p, metric := New("node", func() (time.Duration, int64) { return 0, 0 }, neverPaused), new(telemetry.Waiting)
+			p, metric := New("node", new(disk), neverPaused), new(telemetry.Waiting)
 			time.AfterFunc(row.ready, func() { p.Reach(control.Mounted, control.Mounted) })
 			time.AfterFunc(10*s, p.BeginWait(metric, "", 0))
 			time.Sleep(row.step + time.Millisecond)
@@ -39,7 +40,7 @@ func TestStepTakesOverFromProlog(t *testing.T) {
 func TestProgramsBetweenStepsAreNoWait(t *testing.T) {
 	for _, first := range []string{"", "0"} {
 		synctest.Test(t, func(t *testing.T) {
-			p, metric := New("node", func() (time.Duration, int64) { return 0, 0 }, neverPaused), new(telemetry.Waiting)
+			p, metric := New("node", new(disk), neverPaused), new(telemetry.Waiting)
 			for _, step := range []string{first, "1", "2", "3"} {
 				end := p.BeginWait(metric, step, 0)
 				time.Sleep(time.Second)
@@ -60,7 +61,7 @@ func TestProgramsBetweenStepsAreNoWait(t *testing.T) {
 // The first step waits 1 s for the image. Each later one waits for its credential helper, and then finds the image ready.
 func TestLaterStepsAddTheirOwnWaits(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		p, metric := New("node", func() (time.Duration, int64) { return 0, 0 }, neverPaused), new(telemetry.Waiting)
+		p, metric := New("node", new(disk), neverPaused), new(telemetry.Waiting)
 		time.AfterFunc(time.Second, func() { p.Reach(control.Mounted, control.Mounted) })
 		for _, helper := range []time.Duration{0, 3 * time.Second, time.Millisecond, 2 * time.Second} {
 			time.Sleep(helper)
@@ -88,7 +89,7 @@ func total(spans []control.Phase) (sum time.Duration) {
 func TestDowntimeCountsOnlyIfReadsWaitedForIt(t *testing.T) {
 	for later, want := range map[time.Duration]time.Duration{0: 6 * time.Second, time.Minute: time.Second} {
 		synctest.Test(t, func(t *testing.T) {
-			p, metric := New("node", func() (time.Duration, int64) { return 0, 0 }, neverPaused), new(telemetry.Waiting)
+			p, metric := New("node", new(disk), neverPaused), new(telemetry.Waiting)
 			p.Reach(control.Mounted, control.Mounted)
 			time.AfterFunc(6*time.Second, func() { p.RegistrySilent.End(p.Began) })
 			time.Sleep(later + time.Millisecond)
@@ -106,7 +107,7 @@ func TestDowntimeCountsOnlyIfReadsWaitedForIt(t *testing.T) {
 // The registry is silent for a minute of a prefetch. The job then waits for 5 s, and a later step for 5 s more.
 func TestDowntimeOfAPrefetchIsNotTheJobs(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		p, metric := New("node", func() (time.Duration, int64) { return 0, 0 }, neverPaused), new(telemetry.Waiting)
+		p, metric := New("node", new(disk), neverPaused), new(telemetry.Waiting)
 		time.Sleep(time.Minute)
 		p.RegistrySilent.End(p.Began)
 		for _, ready := range []control.Ready{control.Mounted, control.Complete} {
@@ -127,7 +128,7 @@ func TestDowntimeOfAPrefetchIsNotTheJobs(t *testing.T) {
 func TestWhatSlowsAfterTheReadsDoesNotExplainThem(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var paused pauses
-		p := New("node", func() (time.Duration, int64) { return 0, 0 }, paused.between)
+		p := New("node", new(disk), paused.between)
 		p.Reach(control.Mounted, control.Mounted)
 		time.Sleep(2 * time.Second)
 		paused.sleep(3 * time.Second)
@@ -158,7 +159,7 @@ func TestOnlyAFaultDuringTheReadsExplainsThem(t *testing.T) {
 	for from, want := range map[int]control.Work{2: {Peer: s, Paced: 1000}, 11: {Paused: 4 * s, Peer: 4 * s, Paced: 4000}} {
 		synctest.Test(t, func(t *testing.T) {
 			var paused pauses
-			p := New("node", func() (time.Duration, int64) { return 0, 0 }, paused.between)
+			p := New("node", new(disk), paused.between)
 			p.Reach(control.Mounted, control.Mounted)
 			var unreported []time.Time
 			for second := range 16 {
@@ -187,7 +188,7 @@ func TestOnlyAFaultDuringTheReadsExplainsThem(t *testing.T) {
 func TestPauseThatIsNoticedAfterTheReports(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var noticed, unnoticed pauses
-		p := New("node", func() (time.Duration, int64) { return 0, 0 }, noticed.between)
+		p := New("node", new(disk), noticed.between)
 		p.Reach(control.Mounted, control.Mounted)
 		for range 2 * keptReadPeriods {
 			noticed.sleep(time.Second)
@@ -209,13 +210,46 @@ func TestPauseThatIsNoticedAfterTheReports(t *testing.T) {
 
 func TestPartsOfALongReadWaitFormOnePeriod(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		p := New("node", func() (time.Duration, int64) { return 0, 0 }, neverPaused)
+		p := New("node", new(disk), neverPaused)
 		for range 100 {
 			time.Sleep(time.Second + time.Microsecond)
 			p.AddReadWait(new(telemetry.Waiting), time.Second, time.Now())
 		}
 		if w, _ := p.StartWait(); len(w.Reads) != 1 || w.Reads[0].End < 100*time.Second {
 			t.Errorf("%v", w.Reads)
+		}
+	})
+}
+
+type disk struct {
+	stopwatch.Timeline
+	written int64
+}
+
+func (d *disk) Written() (time.Duration, int64)                    { return d.Elapsed(), d.written }
+func (d *disk) WritingBetween(from, until time.Time) time.Duration { return d.Between(from, until) }
+
+// The stalled disk also blocks the mount, which then reports several waits at once.
+func TestOnlyWritesDuringTheReadsExplainThem(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		cache, metric := new(disk), new(telemetry.Waiting)
+		stall := func(d time.Duration) {
+			cache.Start()
+			time.Sleep(d)
+			cache.Stop()
+		}
+		p := New("node", cache, neverPaused)
+		p.Reach(control.Mounted, control.Mounted)
+		stall(5 * time.Second)
+		time.Sleep(3 * time.Second)
+		first := time.Now()
+		stall(12 * time.Second)
+		second := time.Now()
+		stall(7 * time.Second)
+		p.AddReadWait(metric, time.Second, first)
+		p.AddReadWait(metric, 12*time.Second, second)
+		if got := p.Waits().Work.Write; (got - 12*time.Second).Abs() > time.Millisecond {
+			t.Errorf("the reads have waited %v for writes", got)
 		}
 	})
 }

@@ -123,7 +123,7 @@ func (j *testJob) join(i int) *Session {
 	plan, err := resolve.New(t.Context(), resolve.Options{Node: node}).NewPlan(j.spec.Job, encoded)
 	j.check(err)
 	s, err := source.NewSession(t.Context(), Job{
-		Plan: plan, Progress: progress.New(host.Name, cache.Written, new(cluster.Measurements).Paused), Accepted: true, Background: never, Yields: never,
+		Plan: plan, Progress: progress.New(host.Name, cache, new(cluster.Measurements).Paused), Accepted: true, Background: never, Yields: never,
 		Request:    j.request,
 		Regenerate: func(context.Context, resolve.Request, ztoc.Digest) ([]byte, error) { return j.metadata, nil },
 	}, nil)
