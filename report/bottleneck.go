@@ -17,9 +17,9 @@ func (e explainer) bottleneck(seconds float64) (_ Delay, found bool) {
 	behindLink := slowLink(e.r.Hosts, seconds)
 	fetcher, isFetcherSlow := slowSoleFetcher(e.r.Hosts, seconds)
 	allLinks, sender := areLinksSlow(e.r.Hosts, seconds), slowSender(untilReady(e.r.Hosts), seconds)
-	switch paused := pausedAgent(e.r.Hosts, seconds); {
-	case paused != "":
-		return pausedAgentDelay(paused, e.r.Hosts), true
+	switch paused, wasPaused := pausedAgent(e.r.Hosts, seconds); {
+	case wasPaused:
+		return pausedAgentDelay(paused), true
 	case onDisk(writer.Work) >= enough*seconds:
 		return Delay{Kind: CauseDisk, Cause: slowDiskCause(writer.State.Host), Remedy: remedies[CauseDisk]}, true
 	case sender != "":
@@ -119,18 +119,17 @@ func (e explainer) outage() string {
 	return text
 }
 
-// pausedAgent returns the node whose agent did not run for much of some seconds, or "".
-func pausedAgent(hosts []Host, seconds float64) string {
+// pausedAgent returns the node whose agent did not run for much of some seconds.
+func pausedAgent(hosts []Host, seconds float64) (_ Host, found bool) {
 	i := slices.IndexFunc(hosts, func(h Host) bool { return h.Work.Paused > 0 && h.Work.Paused.Seconds() >= enough*seconds })
 	if i < 0 {
-		return ""
+		return Host{}, false
 	}
-	return hosts[i].Host
+	return hosts[i], true
 }
 
-func pausedAgentDelay(node string, hosts []Host) Delay {
-	h := hosts[slices.IndexFunc(hosts, func(h Host) bool { return h.Host == node })]
-	return Delay{Kind: causeAgent, Cause: "the agent of node " + node + " did not run for a while" + aboutPause(h.Work), Remedy: remedies[causeAgent]}
+func pausedAgentDelay(h Host) Delay {
+	return Delay{Kind: causeAgent, Cause: "the agent of node " + h.Host + " did not run for a while" + aboutPause(h.Work), Remedy: remedies[causeAgent]}
 }
 
 // aboutPause continues a sentence about a paused agent. A stalled disk can block all of its threads.

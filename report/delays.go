@@ -154,8 +154,8 @@ func (e explainer) start() (all []Delay) {
 	for _, phase := range slices.Sorted(maps.Keys(phases)) {
 		if seconds := phases[phase]; seconds >= min(delayShare*total, longestPhase) {
 			d := e.causeOf(phase, seconds)
-			if node := pausedAgent(e.r.Hosts, seconds); node != "" && d.Kind == CauseUnknown {
-				d = pausedAgentDelay(node, e.r.Hosts)
+			if paused, found := pausedAgent(e.r.Hosts, seconds); found && d.Kind == CauseUnknown {
+				d = pausedAgentDelay(paused)
 			}
 			// The writes are not timed by phase, so they must exceed what the other phases could account for.
 			if v := e.longest; d.Kind == CauseUnknown && onDisk(v.Work) >= total-enough*seconds {

@@ -60,8 +60,8 @@ func (e explainer) hostsDuringReads() []Host {
 // readSource returns what the reads have measurably waited for.
 func (e explainer) readSource() string {
 	r, hosts := e.r, e.hostsDuringReads()
-	behindLink, paused := slowLink(hosts, r.Reads.Seconds), pausedAgent(hosts, r.Reads.Seconds)
-	allLinks := areLinksSlow(hosts, r.Reads.Seconds)
+	behindLink, allLinks := slowLink(hosts, r.Reads.Seconds), areLinksSlow(hosts, r.Reads.Seconds)
+	paused, wasPaused := pausedAgent(hosts, r.Reads.Seconds)
 	fetcher, isFetcherSlow := slowSoleFetcher(hosts, r.Reads.Seconds)
 	for i, v := range e.run {
 		if v.Waits.Reads == 0 { // its download shows a link's usual rate, but not what delayed the reads
@@ -83,8 +83,8 @@ func (e explainer) readSource() string {
 	followed := !isOriginFast && fetchedLittle &&
 		e.waitedForOrigin(toExplain, e.hostsDuringReads(), func(v *visit) float64 { return (v.Waits.Origin + v.Waits.Following).Seconds() })
 	switch {
-	case paused != "":
-		return sourcePaused + paused
+	case wasPaused:
+		return sourcePaused + paused.Host
 	case onDisk(writer.Waits.Work) >= max(slowStart, r.Reads.Seconds*3/4): // other jobs' writes count too
 		return sourceDisk + writer.State.Host
 	case e.originWasDownForReads():
@@ -243,8 +243,8 @@ func (e explainer) reads() []Delay {
 		d.Kind, d.Cause, d.Remedy = CauseDisk, "the job read files that had not arrived, and "+slowDiskCause(node), remedies[CauseDisk]
 		return []Delay{d}
 	}
-	if node, isPaused := strings.CutPrefix(r.Reads.Source, sourcePaused); isPaused {
-		pause := pausedAgentDelay(node, e.hostsDuringReads())
+	if paused, found := pausedAgent(e.hostsDuringReads(), d.Seconds); found {
+		pause := pausedAgentDelay(paused)
 		d.Kind, d.Cause, d.Remedy = pause.Kind, "the job read files that had not arrived, and "+pause.Cause, pause.Remedy
 		return []Delay{d}
 	}

@@ -163,11 +163,14 @@ func (r *Request) readArguments(args []string) (err error) {
 		r.Job = r.Job.WithLastChoice()
 	}
 	r.nameEqualSizes()
-	if len(r.Refs) == 0 {
+	switch hasInitImage := r.Job != nil && r.Job.InitImage != ""; {
+	case len(r.Refs) == 0:
 		r.Refs, err = r.Job.Refs()
-		if r.Job.InitImage != "" {
+		if hasInitImage {
 			r.notes = append(r.notes, jobspec.InitImageSkipped)
 		}
+	case hasInitImage && len(r.Refs) <= len(r.Job.Uses()):
+		r.notes = append(r.notes, "The image of the Flux Operator's init container is not counted; add its name or size.")
 	}
 	return err
 }

@@ -34,8 +34,10 @@ func TestMiniClusterCountsInitImage(t *testing.T) {
 			t.Errorf("want %d images, got %+v with %q", count, r.Images, r.Notes)
 		}
 	}
-	for count, sizes := range map[int][]string{1: {"10GB"}, 2: {"10GB", "1GB"}} {
-		r, err := Run(t.Context(), nil, append(sizes, dir+"/job.yaml"), Options{Times: 1, Pricing: Pricing{Price: "1"}})
+	open := func(string) (origin.Repository, error) { return client.Repository(layout) }
+	for _, sizes := range [][]string{{"10GB"}, {"10GB", "1GB"}, {"localhost:1/other"}} {
+		count := len(sizes)
+		r, err := Run(t.Context(), open, append(sizes, dir+"/job.yaml"), Options{Times: 1, Pricing: Pricing{Price: "1"}})
 		if err != nil {
 			t.Fatal(err)
 		}

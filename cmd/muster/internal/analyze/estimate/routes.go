@@ -99,9 +99,6 @@ func (r *Request) routeNotes(images []costmodel.Image) (notes []string) {
 	if r.Job != nil && len(r.Refs) < len(r.Job.Uses()) {
 		add(fmt.Sprintf("The job uses %d images, and the estimate covers %d; give an image or a size for each.", len(r.Job.Uses()), len(r.Refs)))
 	}
-	if r.Job != nil && r.Job.InitImage != "" && len(r.Refs) <= len(r.Job.Uses()) && slices.ContainsFunc(r.Refs, isSizes) {
-		add("The image of the Flux Operator's init container is not counted; add a size for it.")
-	}
 	if r.Job != nil && len(r.Job.Uses()) == 0 {
 		add("No container was found in the job file, so the image is assumed to be needed on every node.")
 	}
