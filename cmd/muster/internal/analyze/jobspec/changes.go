@@ -1,6 +1,7 @@
 package jobspec
 
 import (
+	"path"
 	"regexp"
 	"slices"
 	"strings"
@@ -83,16 +84,18 @@ func setByBuiltin(args []*syntax.Word) (names []string) {
 // parsesOptions reports whether a loop only goes through the script's own options.
 func parsesOptions(loop *syntax.WhileClause) bool {
 	var readsArguments, selects, startsContainers bool
+	isLauncher := func(w *syntax.Word) bool { return launchesOrStarts(path.Base(w.Lit())) }
 	syntax.Walk(loop, func(node syntax.Node) bool {
 		switch n := node.(type) {
 		case *syntax.Lit:
-			readsArguments = readsArguments || n.Value == "getopts" || n.Value == "#"
+			isInCondition, isAboutArguments := loop.DoPos.After(n.Pos()), n.Value == "getopts" || n.Value == "#"
+			if isInCondition && isAboutArguments {
+				readsArguments = true
+			}
 		case *syntax.CaseClause:
 			selects = true
 		case *syntax.CallExpr:
-			if len(n.Args) > 0 && launchesOrStarts(n.Args[0].Lit()) {
-				startsContainers = true
-			}
+			startsContainers = startsContainers || slices.ContainsFunc(n.Args, isLauncher)
 		}
 		return true
 	})

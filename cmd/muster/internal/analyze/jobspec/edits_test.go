@@ -108,9 +108,11 @@ func TestComponentsWithOnlyTasksGetNodes(t *testing.T) {
 func TestOnlyTheScriptsOwnDefaultsAreAssumed(t *testing.T) {
 	const loop = "while [ $# -gt 0 ]; do case $1 in -i) I=$2; shift;; %s esac; shift; done\n"
 	for script, want := range map[string]string{ // without an image, it is refused
-		"I=''\n" + fmt.Sprintf(loop, "") + "srun apptainer exec $I python train.py":                "",
-		"f() { I=a.sif\n" + fmt.Sprintf(loop, "") + "srun apptainer run $I; }\nf -i b.sif":         "b.sif",
-		"I=a.sif\n" + fmt.Sprintf(loop, "*) srun apptainer run b.sif;;") + "srun apptainer run $I": "",
+		"I=a.sif\n" + fmt.Sprintf(loop, "*) timeout 1h /usr/bin/srun x;;") + "srun apptainer run $I":        "",
+		"I=a.sif\nwhile read l; do case $l in \"#\"*) ;; *) I=$l;; esac; done <list\nsrun apptainer run $I": "",
+		"I=''\n" + fmt.Sprintf(loop, "") + "srun apptainer exec $I python train.py":                         "",
+		"f() { I=a.sif\n" + fmt.Sprintf(loop, "") + "srun apptainer run $I; }\nf -i b.sif":                  "b.sif",
+		"I=a.sif\n" + fmt.Sprintf(loop, "*) srun apptainer run b.sif;;") + "srun apptainer run $I":          "",
 	} {
 		j, err := parse("#SBATCH -N8\n"+script, func(string) string { return "" })
 		if err != nil {

@@ -54,7 +54,7 @@ var routeExamples = []struct{ script, want, note string }{
 	{"srun ch-run /tmp/$SLURM_JOB_ID/a.sqfs -- x", "", "ch-run starts are not counted"},
 	{"O=--nv; if x; then O=\"$O a.sif\"; else O=\"$O b.sif\"; fi\nsrun apptainer exec $O x", "a.sif 0 file", "$O is assumed to happen"},
 	{"O=-l; x && O=\"$O --test-only\"\nsrun $O --image=a x", "", "$O is assumed to happen"},
-	{"D=/home/u/images/a/\nch-run $D -- x", "/home/u/images/a/ 1 file", ""},
+	{"D=/home/u/images/a/\nch-run $D -- x", "/home/u/images/a/ 1 file", "assumed to be a directory on the shared"},
 	{"tar xf a.tar -C /tmp\nsrun ch-run /tmp/a -- x", "", "ch-run starts are not counted"},
 	{"srun ch-run stored -- x", "", "ch-run starts are not counted"},
 	{"srun ch-tar2dir a.tar.gz /tmp\nsrun ch-run /tmp/a -- x", "", "ch-tar2dir"},

@@ -86,6 +86,9 @@ func (r *scriptReader) charliecloud(at place, args []string) {
 		if isNamed || r.exists(file) {
 			s = r.trace(file)
 		}
+		if isNamed && !origin.HasImageExtension(file) && !r.exists(file) {
+			r.job.note(fmt.Sprintf("Line %d: %.80q is assumed to be a directory on the shared file system.", at.line, file))
+		}
 	}
 	r.useIfAlone(at, "ch-run", s)
 }
