@@ -134,7 +134,7 @@ func (p Opener) openWhole(ctx context.Context, name string, ref origin.Reference
 	record := newSoloRecord(s.launch, ref.String())
 	if recordsItself {
 		record.observe(&o, p.fromCaches)
-		record.draft(control.PartPull)
+		record.draft("")
 	}
 	img, err := p.fromOwnSources(ctx, name, ref, o, false)
 	err = p.causeOf(err, agentErr)
@@ -144,7 +144,7 @@ func (p Opener) openWhole(ctx context.Context, name string, ref origin.Reference
 		} else if recordsItself {
 			record.record.State.Over = errors.Is(ctx.Err(), context.Canceled)
 			record.failed(err)
-			record.checkpoint.Stop()
+			record.endCheckpoint(err)
 		}
 		return nil, nil, err
 	}
@@ -154,6 +154,7 @@ func (p Opener) openWhole(ctx context.Context, name string, ref origin.Reference
 	}
 	s.tell(sentence)
 	if recordsItself {
+		record.draft(control.PartPull)
 		return img, func() { record.pulled(img, sentence) }, nil
 	}
 	return img, leave, nil

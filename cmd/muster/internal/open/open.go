@@ -94,7 +94,6 @@ func (p Opener) Open(ctx context.Context, l *launch.Launch, name string, o image
 	if l != nil && l.Job != "" {
 		p.solo = newSoloRecord(*l, ref.String())
 		p.solo.observe(&o, p.fromCaches)
-		defer p.solo.checkpoint.Stop()
 		if len(l.Nodes) > 0 && !p.shares(o) {
 			p.joinStage(p.solo, *l, "unshared")
 		}
@@ -106,6 +105,7 @@ func (p Opener) Open(ctx context.Context, l *launch.Launch, name string, o image
 	if p.solo != nil {
 		p.solo.record.State.Over = errors.Is(ctx.Err(), context.Canceled)
 		p.record(p.solo, *l, img, leave == nil, err)
+		p.solo.endCheckpoint(err)
 	}
 	if err != nil {
 		_ = o.Store.Close()

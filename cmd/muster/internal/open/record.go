@@ -45,8 +45,7 @@ type soloRecord struct {
 	fetching stopwatch.Stopwatch // runs while a request for layer data is in progress
 	silence  originSilence
 
-	checkpoint *jobswarm.Checkpoint // set by observe
-	stepNodes  int
+	stepNodes int
 
 	sharingAttempts
 	wentDirect   bool // the node has turned to the image's origin
@@ -186,7 +185,7 @@ func newSoloRecord(l launch.Launch, name string) *soloRecord {
 // observe makes an image that is opened with o report its waits, and starts the checkpoint. For fromCaches, see jobswarm.Recorder.
 func (s *soloRecord) observe(o *image.Options, fromCaches *atomic.Int64) {
 	notifyCaller := o.OnFetch
-	s.FromCaches, s.checkpoint = fromCaches, jobswarm.StartCheckpoint(SlowStart-s.Launch.Waited.Total(), s.stepNodes)
+	s.FromCaches, s.Checkpoint = fromCaches, jobswarm.StartCheckpoint(SlowStart-s.Launch.Waited.Total(), s.stepNodes)
 	o.OnReadWait = s.ReadWait
 	o.OnFetch = func(e fetch.Event) {
 		switch e.Kind {
@@ -220,14 +219,14 @@ func (s *soloRecord) sharingFailed(err error) {
 // failed records a start that has ended without an image.
 func (s *soloRecord) failed(err error) {
 	state := &s.record.State
-	state.Phase, state.Ready, state.Error, state.Took = control.PhaseFailed, "", err.Error(), time.Since(s.record.Began)
+	jobswarm.MarkFailed(state, err, state.Over)
+	state.Took = time.Since(s.record.Began)
 	var w control.StartWait
 	if origin.Unavailable(err) {
 		state.Code, w.Resolving = control.CodeUnreachable, state.Took
 	}
 	part := ""
-	if state.Over { // its error only says where it was cancelled
-		jobswarm.MarkCancelled(state)
+	if state.Over {
 		part = s.unfinishedPart(state.Took - s.aloneFrom)
 	}
 	s.endStart(w, part)
@@ -241,26 +240,34 @@ func (s *soloRecord) unfinishedPart(lasted time.Duration) string {
 	return ""
 }
 
-// draft makes the checkpoint describe the attempt that begins now, and returns it. For part, see endStart. s may be nil.
-func (s *soloRecord) draft(part string) *jobswarm.Checkpoint {
+// draft makes the checkpoint describe the attempt that begins now. For part, see endStart. s may be nil.
+func (s *soloRecord) draft(part string) {
 	if s == nil {
-		return nil
+		return
 	}
 	before, earlier := s.record, s.sharingAttempts
-	s.checkpoint.Follow(s.Launch, func() []control.Record {
+	s.Checkpoint.Follow(s.Launch, func() []control.Record {
 		r := before
 		r.State.Phase, r.State.Ready, r.State.Took = control.PhaseWaiting, "", time.Since(r.Began)
 		last := cmp.Or(part, s.unfinishedPart(r.State.Took-earlier.aloneFrom))
 		r.StartWait = s.waitAfter(earlier, control.StartWait{}, last, r.State.Took)
 		return []control.Record{r}
 	})
-	return s.checkpoint
+}
+
+// endCheckpoint is called after the start's own record, if any, has been saved.
+func (s *soloRecord) endCheckpoint(err error) {
+	if err != nil {
+		s.Checkpoint.Fail(err, s.record.State.Over)
+		return
+	}
+	s.Checkpoint.Stop()
 }
 
 // leaveToAgent keeps the checkpoint from saving a wait that the node's agent records. s may be nil.
 func (s *soloRecord) leaveToAgent() {
 	if s != nil {
-		s.checkpoint.Follow(s.Launch, nil)
+		s.Checkpoint.Follow(s.Launch, nil)
 	}
 }
 
@@ -294,7 +301,7 @@ func (s *soloRecord) pulled(img *image.Image, fallback string) {
 	s.describe(img)
 	s.record.State.Fallback = fallback
 	s.endStart(control.StartWait{}, control.PartPull)
-	s.checkpoint.Stop()
+	s.Checkpoint.Stop()
 }
 
 // opened adds the image's details and timings to the record. Call it before serving the image.

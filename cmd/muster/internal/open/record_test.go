@@ -77,7 +77,7 @@ func TestCancelledDownloadIsNoFailure(t *testing.T) {
 		time.Sleep(7 * time.Second)
 		s.record.State.Over = true
 		s.failed(context.Canceled)
-		s.checkpoint.Stop()
+		s.Checkpoint.Stop()
 		var r *report.Report
 		err := jobswarm.History{}.Records(t.Context(), control.RecordsRequest{Job: "slurm-7"}, func(e control.RecordsEvent) {
 			r, _ = report.Of(e.Stages[0], e.Hosts, 0)
@@ -123,9 +123,36 @@ func TestCheckpointFollowsASlowStart(t *testing.T) {
 		s.draft("")
 		watch(time.Minute)
 		s.failed(origin.ErrUnreachable)
-		s.checkpoint.Stop()
+		s.Checkpoint.Stop()
 		if got, records := reported(); math.Abs(got-time.Since(began).Seconds()) > 0.01 || records != 1 {
 			t.Errorf("after %v, %d records have %.1f s", time.Since(began), records, got)
+		}
+	})
+}
+
+// Sharing fails after 20 s, and the job is cancelled just after the node has turned to the registry.
+func TestCancelAfterAFallbackKeepsTheWait(t *testing.T) {
+	t.Setenv("HOME", t.TempDir())
+	t.Setenv("XDG_STATE_HOME", t.TempDir())
+	synctest.Test(t, func(t *testing.T) {
+		var o image.Options
+		l := launch.Launch{Job: "slurm-7", Nodes: []string{"n1", "n2"}, Self: "n1"}
+		s := newSoloRecord(l, "127.0.0.1:1/app:1")
+		s.observe(&o, nil)
+		s.Checkpoint.Follow(l, func() []control.Record { return []control.Record{{ID: "shared", Job: l.Job, Hosts: l.Nodes}} })
+		time.Sleep(20 * time.Second)
+		s.sharingFailed(jobswarm.ErrNoPeers)
+		s.wentDirect, s.record.State.Over = true, true
+		s.draft("")
+		time.Sleep(100 * time.Millisecond)
+		Opener{}.record(s, l, nil, true, context.Canceled)
+		s.endCheckpoint(context.Canceled)
+		var all []*report.Report
+		err := jobswarm.History{}.Records(t.Context(), control.RecordsRequest{Job: l.Job}, func(e control.RecordsEvent) {
+			all, _ = report.OfJob(e.Stages, e.Hosts, 0)
+		})
+		if err != nil || len(all) != 1 || math.Abs(all[0].Waiting-20.1) > 0.01 || !strings.Contains(all[0].Hosts[0].Error, "cancelled") {
+			t.Errorf("%+v, %v", all, err)
 		}
 	})
 }

@@ -8,7 +8,6 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/store"
@@ -41,6 +40,9 @@ func (s *start) fromTasks(ctx context.Context, way route) (*image.Image, func(),
 		FromCaches: s.fromCaches,
 		Brief:      s.stepWaited && s.ref.IsLocal(), // giving up too early does little harm there
 	}
+	if s.solo != nil {
+		j.Checkpoint = s.solo.Checkpoint
+	}
 	join := func(ctx context.Context, o image.Options) (*image.Image, func(), error) {
 		img, leave, err := jobswarm.Join(ctx, j, q, o)
 		switch {
@@ -56,7 +58,7 @@ func (s *start) fromTasks(ctx context.Context, way route) (*image.Image, func(),
 	}
 	if way == withTasks {
 		began := time.Now()
-		j.Downloads, j.Checkpoint = new(atomic.Bool), s.solo.draft(control.PartRendezvous)
+		j.Downloads = new(atomic.Bool)
 		img, leave, err := join(ctx, o)
 		s.downloadsWithTasks = j.Downloads.Load()
 		heldUp := s.earlierStarts > 0 && time.Since(began) >= SlowStart
@@ -64,7 +66,6 @@ func (s *start) fromTasks(ctx context.Context, way route) (*image.Image, func(),
 		return img, leave, err
 	}
 
-	s.solo.draft("")
 	j.Background = new(atomic.Bool)
 	j.Background.Store(true)
 	var shared *image.Image

@@ -2,7 +2,6 @@ package jobswarm
 
 import (
 	"context"
-	"crypto/rand"
 	"log/slog"
 	"os"
 	"sync"
@@ -15,15 +14,18 @@ import (
 	"github.com/muster-hpc/muster/internal/await"
 )
 
-// A Checkpoint keeps a provisional record of a slow start in the History, so that its wait counts even if the process is killed.
-// A nil Checkpoint saves nothing.
-type Checkpoint struct {
-	draft atomic.Pointer[draft]
-	stop  context.CancelFunc
+// maxCheckpointRate limits the records per second that the nodes of a step write to the home directory's file server.
+const maxCheckpointRate = 500
 
-	mu   sync.Mutex // held while the record is saved or removed
-	name string
-	path string // "" unless there is a provisional record
+// A Checkpoint keeps a provisional record of a slow start in the History, so that its wait counts even if the process is killed.
+// The next record that the start saves replaces it. A nil Checkpoint keeps none.
+type Checkpoint struct {
+	draft       atomic.Pointer[draft]
+	provisional atomic.Pointer[string] // the record's path; nil if there is none
+	stop        context.CancelFunc
+
+	mu      sync.Mutex // held while a record is saved or removed
+	finalID string     // of the last record that is not provisional
 }
 
 type draft struct {
@@ -31,15 +33,12 @@ type draft struct {
 	records func() []control.Record
 }
 
-// maxCheckpointRate limits the records per second that the nodes of a step write to the home directory's file server.
-const maxCheckpointRate = 500
-
 // StartCheckpoint saves the record that Follow describes after a delay, and again whenever the wait has grown by half a second and 10%.
 // In a step with many nodes, it does so less often.
 func StartCheckpoint(delay time.Duration, nodes int) *Checkpoint {
 	shortest := max(time.Second/2, time.Duration(nodes)*time.Second/maxCheckpointRate)
 	ctx, stop := context.WithCancel(context.Background())
-	c, began := &Checkpoint{stop: stop, name: rand.Text()}, time.Now()
+	c, began := &Checkpoint{stop: stop}, time.Now()
 	go func() {
 		for pause := max(delay, shortest); await.Sleep(ctx, pause) == nil; pause = max(shortest, time.Since(began)/10) {
 			c.update(ctx)
@@ -67,45 +66,67 @@ func (c *Checkpoint) update(ctx context.Context) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	l, records := c.current()
-	if len(records) == 0 || ctx.Err() != nil {
+	if len(records) == 0 || records[0].ID == c.finalID || ctx.Err() != nil {
 		return
 	}
-	path, err := saveRecord(l, beginEarlier(records[0], l.Waited), c.name)
+	path, err := saveRecord(l, beginEarlier(records[0], l.Waited))
 	if err != nil {
 		slog.Debug("the start will be missing from reports if it is killed", "cause", err)
 		return
 	}
-	c.path = path
+	c.removeUnless(path)
+	c.provisional.Store(&path)
 }
 
-// Cancel saves the current description as the final record of a start that was cancelled.
-func (c *Checkpoint) Cancel() {
-	if c == nil {
+// removeUnless ends the provisional record, and removes its file unless that has just been replaced. It requires c.mu.
+func (c *Checkpoint) removeUnless(replaced string) {
+	if path := c.provisional.Swap(nil); path != nil && *path != replaced {
+		_ = os.Remove(*path) // reports count overlapping waits once, so a leftover does little harm
+	}
+}
+
+// save writes final records.
+func (c *Checkpoint) save(l launch.Launch, records []control.Record) {
+	if c == nil || len(records) == 0 {
+		saveRecords(l, records)
+		return
+	}
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if path := saveRecords(l, records); path != "" {
+		c.finalID = records[0].ID
+		c.removeUnless(path)
+	}
+}
+
+// Stop ends the checkpoint of a start that has succeeded.
+func (c *Checkpoint) Stop() {
+	c.stop()
+	go func() {
+		c.mu.Lock()
+		defer c.mu.Unlock()
+		c.removeUnless("")
+	}()
+}
+
+// Fail ends the checkpoint of a start that has failed or was cancelled. If its last record is provisional, Fail saves a final one.
+// It returns after a short timeout even if the file server is down.
+func (c *Checkpoint) Fail(err error, wasCancelled bool) {
+	c.stop()
+	if c.provisional.Load() == nil {
 		return
 	}
 	l, records := c.current()
 	for i := range records {
-		MarkCancelled(&records[i].State)
+		MarkFailed(&records[i].State, err, wasCancelled)
 	}
-	lifecycle.WaitBriefly(func() { saveRecords(l, records) })
+	lifecycle.WaitBriefly(func() { c.save(l, records) })
 }
 
-// MarkCancelled makes a state that of a start which was cancelled.
-func MarkCancelled(s *control.HostState) {
-	s.Phase, s.Ready, s.Over, s.Error = control.PhaseFailed, "", true, "it was cancelled before the image was ready"
-}
-
-// Stop removes the provisional record. It returns after a short timeout even if the file server is down.
-func (c *Checkpoint) Stop() {
-	if c == nil {
-		return
+// MarkFailed makes a state that of a start which has ended without an image.
+func MarkFailed(s *control.HostState, err error, wasCancelled bool) {
+	s.Phase, s.Ready, s.Over, s.Error = control.PhaseFailed, "", wasCancelled, err.Error()
+	if wasCancelled { // its error only says where it was cancelled
+		s.Error = "it was cancelled before the image was ready"
 	}
-	c.stop()
-	lifecycle.WaitBriefly(func() {
-		c.mu.Lock()
-		defer c.mu.Unlock()
-		if c.path != "" {
-			_ = os.Remove(c.path) // reports count overlapping waits once, so a leftover does little harm
-		}
-	})
 }

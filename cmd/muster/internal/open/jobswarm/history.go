@@ -54,13 +54,17 @@ func historyDir(home string, getenv func(string) string) (string, error) {
 
 func shortKey(s string) string { return store.Key(s)[:16] }
 
-// saveRecords writes this node's records. A failure only costs the report.
-func saveRecords(l launch.Launch, records []control.Record) {
+// saveRecords writes this node's records, and returns the path of the last that it could write. A failure only costs the report.
+func saveRecords(l launch.Launch, records []control.Record) (last string) {
 	for _, r := range records {
-		if _, err := saveRecord(l, beginEarlier(r, l.Waited), r.ID+" "+l.Self); err != nil {
+		path, err := saveRecord(l, beginEarlier(r, l.Waited))
+		if err != nil {
 			slog.Debug("the job will be missing from reports", "cause", err)
+			continue
 		}
+		last = path
 	}
+	return last
 }
 
 // beginEarlier returns a copy of r that begins with the task's earlier waits. The phases keep their absolute times.
@@ -93,8 +97,7 @@ func shift(phases []control.Phase, d time.Duration) (shifted []control.Phase) {
 	return shifted
 }
 
-// saveRecord replaces the job's record that has the same name.
-func saveRecord(l launch.Launch, r control.Record, name string) (path string, _ error) {
+func saveRecord(l launch.Launch, r control.Record) (path string, _ error) {
 	root, err := HistoryDir()
 	if err != nil {
 		return "", err
@@ -112,7 +115,7 @@ func saveRecord(l launch.Launch, r control.Record, name string) (path string, _ 
 	if err := os.MkdirAll(dir, 0o700); err != nil {
 		return "", err
 	}
-	file := filepath.Join(dir, shortKey(name)+".json")
+	file := filepath.Join(dir, shortKey(r.ID+" "+l.Self)+".json")
 	if err := os.WriteFile(file+".new", b, 0o600); err != nil {
 		return "", errors.Join(err, os.Remove(file+".new"))
 	}

@@ -60,7 +60,7 @@ type Options struct {
 	FromCaches *atomic.Int64 // see Recorder
 	// Downloads, if not nil, is set if no node has offered the image, and this one has had to fetch some of it.
 	Downloads *atomic.Bool
-	// Checkpoint, if not nil, describes the rendezvous already. Join makes it follow the shared download.
+	// Checkpoint, if not nil, is made to follow the rendezvous, and then the shared download.
 	Checkpoint *Checkpoint
 }
 
@@ -84,9 +84,6 @@ func Join(ctx context.Context, j Options, q control.StageRequest, o image.Option
 	hasAll, hasPart := m.Offer(j.Cached)
 	stop := r.coordinate()
 	defer func() {
-		if err != nil && ctx.Err() != nil {
-			j.Checkpoint.Cancel()
-		}
 		if err != nil {
 			stop()
 			m.Close()
@@ -96,6 +93,7 @@ func Join(ctx context.Context, j Options, q control.StageRequest, o image.Option
 	ref, _ := origin.ParseReference(q.Image)
 	self := registration{Node: r.self, Port: port, Fabric: fabric, HasLayers: hasAll, HasPart: hasPart}
 	began := time.Now()
+	j.Checkpoint.Follow(l, func() []control.Record { return []control.Record{j.rendezvousRecord(q, began)} })
 	members, err := j.register(ctx, r, self)
 	if err != nil {
 		return nil, nil, err
@@ -127,7 +125,7 @@ func Join(ctx context.Context, j Options, q control.StageRequest, o image.Option
 	if *fallback.Load() == "" { // the start does not wait for this check, so its sentence may be only in a later record
 		go func() { fallback.Store(new(r.checkFirewall(context.WithoutCancel(ctx), members))) }()
 	}
-	recorder := &Recorder{Launch: l, FromCaches: j.FromCaches}
+	recorder := &Recorder{Launch: l, FromCaches: j.FromCaches, Checkpoint: j.Checkpoint}
 	recorder.Records = func(time.Duration) []control.Record { return j.recordsOf(m, *fallback.Load()) }
 	o.OnReadWait = recorder.ReadWait
 	j.Checkpoint.Follow(l, func() []control.Record { return j.recordsOf(m, *fallback.Load()) })
@@ -140,6 +138,8 @@ func Join(ctx context.Context, j Options, q control.StageRequest, o image.Option
 		lifecycle.WaitBriefly(recorder.Save)
 	}
 	if err != nil {
+		last := j.recordsOf(m, *fallback.Load()) // closing the member ends its jobs
+		j.Checkpoint.Follow(l, func() []control.Record { return slices.Clone(last) })
 		return nil, nil, err
 	}
 	img.Fallback = cmp.Or(img.Fallback, *fallback.Load())
@@ -154,6 +154,17 @@ func Join(ctx context.Context, j Options, q control.StageRequest, o image.Option
 		stop()
 		m.Close()
 	}, nil
+}
+
+// rendezvousRecord describes a node that is still waiting for the others. Their records form one stage.
+func (j Options) rendezvousRecord(q control.StageRequest, began time.Time) control.Record {
+	l, took := j.Launch, time.Since(began)
+	return control.Record{
+		ID: l.Job + "/" + shortKey("rendezvous "+j.Group), Job: l.Job, Step: q.Step, Image: q.Image, UID: int64(os.Geteuid()),
+		Asked: control.Mounted, Hosts: l.Nodes, WaitOnly: true, Began: began,
+		State:     control.HostState{Host: l.Self, Phase: control.PhaseWaiting, Took: took},
+		StartWait: &control.StartWait{Spans: []control.Phase{{Name: control.PartRendezvous, End: took}}},
+	}
 }
 
 // failsTheStart reports whether an image's origin was unavailable or has refused it. After other errors, the task may still open the

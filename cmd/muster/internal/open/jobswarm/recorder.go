@@ -17,6 +17,8 @@ type Recorder struct {
 	Records func(readWait time.Duration) []control.Record
 	// FromCaches, if not nil, is how many of the records' bytes from the origin were really read from the user's other caches.
 	FromCaches *atomic.Int64
+	// Checkpoint, if not nil, has the provisional record that Save replaces.
+	Checkpoint *Checkpoint
 
 	mu            sync.Mutex // mu guards the fields below, and is held while the records are saved.
 	waited, saved time.Duration
@@ -42,7 +44,7 @@ func (r *Recorder) Save() {
 			records[i].Waits.Until = r.lastRead.Sub(c.Began) + r.Launch.Waited.Total() // see beginEarlier
 		}
 	}
-	saveRecords(r.Launch, records)
+	r.Checkpoint.save(r.Launch, records)
 	r.hasSaved = r.hasSaved || len(records) > 0
 }
 
