@@ -68,7 +68,7 @@ func (e explainer) readSource() string {
 			hosts[i].Work = control.Work{}
 		}
 	}
-	writer := slices.MaxFunc(e.run, func(a, b *visit) int { return cmp.Compare(onDisk(a.Waits.Work), onDisk(b.Waits.Work)) })
+	writer := slices.MaxFunc(e.run, func(a, b *visit) int { return cmp.Compare(a.Waits.Work.Write, b.Waits.Work.Write) })
 	isOriginFast := e.mostFetchersFinishedEarly()
 	longest := hosts[slices.IndexFunc(hosts, func(h Host) bool { return h.Host == r.Reads.Host })]
 	mayBeOwnLink := receivesSlowly(longest, workOf(longest).origins, r.Reads.Seconds)
@@ -80,12 +80,13 @@ func (e explainer) readSource() string {
 	toExplain := r.Reads.Seconds + e.readsDuringStarts()
 	// A wait for another job's download says something about the origin only if that download has brought most of the data.
 	fetchedLittle := float64(r.Bytes.Origin) < enough*float64(longest.Bytes.Origin+longest.Bytes.Peer+longest.Bytes.Store)
-	followed := !isOriginFast && fetchedLittle &&
+	hasFollowed := e.most(func(v *visit) float64 { return v.Waits.Following.Seconds() }) >= noticeable*r.Reads.Seconds
+	followed := !isOriginFast && fetchedLittle && hasFollowed &&
 		e.waitedForOrigin(toExplain, e.hostsDuringReads(), func(v *visit) float64 { return (v.Waits.Origin + v.Waits.Following).Seconds() })
 	switch {
 	case wasPaused:
 		return sourcePaused + paused.Host
-	case onDisk(writer.Waits.Work) >= max(slowStart, r.Reads.Seconds*3/4): // other jobs' writes count too
+	case writer.Waits.Work.Write.Seconds() >= max(slowStart, r.Reads.Seconds*3/4): // other jobs' writes count too
 		return sourceDisk + writer.State.Host
 	case e.originWasDownForReads():
 		return originOf(r.Image)
@@ -241,6 +242,9 @@ func (e explainer) reads() []Delay {
 	}
 	if node, isDisk := strings.CutPrefix(r.Reads.Source, sourceDisk); isDisk {
 		d.Kind, d.Cause, d.Remedy = CauseDisk, "the job read files that had not arrived, and "+slowDiskCause(node), remedies[CauseDisk]
+		if slices.ContainsFunc(e.run, func(v *visit) bool { return v.State.Host == node && v.Waits.Work.Busy >= busyHost }) {
+			d.Cause += ", unless the writes waited for its busy CPUs"
+		}
 		return []Delay{d}
 	}
 	if paused, found := pausedAgent(e.hostsDuringReads(), d.Seconds); found {

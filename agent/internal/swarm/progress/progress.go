@@ -210,8 +210,7 @@ func (t *Tracker) Waits() control.Waits {
 // workForReads returns the measurements until now that may explain the waits of reads. It requires t.mu.
 func (t *Tracker) workForReads() control.Work {
 	work := t.networkWork()
-	load := t.waits.load
-	work.Write, work.Written, work.Busy = t.waits.writes, load.bytesIn(t.waits.writes), load.busyShare()
+	work.Write, work.Busy = t.waits.writes, t.waits.busy
 	if t.waits.reads > 0 {
 		work.SlowestPeer = t.PeerPace.slowestPeer(t.peersUntilReady)
 	}

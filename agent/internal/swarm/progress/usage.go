@@ -34,9 +34,3 @@ func (u usage) busyShare() float64 {
 	}
 	return min(1, u.busy/u.all)
 }
-
-// bytesIn returns how many bytes some write time amounts to, at the mean rate.
-func (u usage) bytesIn(write time.Duration) int64 {
-	bytes, _ := atSameRate(u.written, u.write, write)
-	return bytes
-}

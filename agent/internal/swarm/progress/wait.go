@@ -39,8 +39,8 @@ type waitLog struct {
 	lastRead    time.Duration // when reads were last reported
 	streak      time.Duration // for which reads had waited without a pause by then
 	writes      time.Duration // of the node's cache, while reads waited
-	load        usage         // of the node, from the operation's start until about lastRead
-	loadAt      time.Duration // when that was sampled
+	busy        float64       // the share of the node's CPUs, from the operation's start until about lastRead
+	busyAt      time.Duration // when that was sampled
 	work        readWork
 
 	startAccount, readAccount timeshare.Account // guarded by the node's telemetry.Waiting
@@ -188,8 +188,8 @@ func (t *Tracker) AddReadWait(metric *telemetry.Waiting, length time.Duration, e
 func (t *Tracker) noteWrites(ended time.Time, length, added time.Duration) {
 	w := &t.waits
 	w.writes += time.Duration(float64(t.disk.WritingBetween(ended.Add(-length), ended)) * added.Seconds() / length.Seconds())
-	if now := time.Since(t.Began); now-w.loadAt >= time.Second/2 { // one report may have many periods
-		w.load, w.loadAt = t.usage().since(t.baseline), now
+	if now := time.Since(t.Began); now-w.busyAt >= time.Second/2 { // one report may have many periods
+		w.busy, w.busyAt = t.usage().since(t.baseline).busyShare(), now
 	}
 }
 
