@@ -103,7 +103,9 @@ func (p Opener) Open(ctx context.Context, l *launch.Launch, name string, o image
 		img, leave, err = p.followStep(ctx, l, name, img, leave, o)
 	}
 	if p.solo != nil {
-		p.solo.record.State.Over = errors.Is(ctx.Err(), context.Canceled)
+		if err != nil {
+			p.solo.record.State.Over = errors.Is(ctx.Err(), context.Canceled)
+		}
 		p.record(p.solo, *l, img, leave == nil, err)
 		p.solo.endCheckpoint(err)
 	}

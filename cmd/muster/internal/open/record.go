@@ -22,6 +22,7 @@ import (
 	"github.com/muster-hpc/muster/cmd/muster/internal/open/jobswarm"
 	"github.com/muster-hpc/muster/internal/credhelper"
 	"github.com/muster-hpc/muster/internal/stopwatch"
+	"github.com/muster-hpc/muster/report"
 )
 
 // SlowStart is the shortest container start that counts as slow. "muster report" uses the same threshold.
@@ -240,37 +241,6 @@ func (s *soloRecord) unfinishedPart(lasted time.Duration) string {
 	return ""
 }
 
-// draft makes the checkpoint describe the attempt that begins now. For part, see endStart. s may be nil.
-func (s *soloRecord) draft(part string) {
-	if s == nil {
-		return
-	}
-	before, earlier := s.record, s.sharingAttempts
-	s.Checkpoint.Follow(s.Launch, func() []control.Record {
-		r := before
-		r.State.Phase, r.State.Ready, r.State.Took = control.PhaseWaiting, "", time.Since(r.Began)
-		last := cmp.Or(part, s.unfinishedPart(r.State.Took-earlier.aloneFrom))
-		r.StartWait = s.waitAfter(earlier, control.StartWait{}, last, r.State.Took)
-		return []control.Record{r}
-	})
-}
-
-// endCheckpoint is called after the start's own record, if any, has been saved.
-func (s *soloRecord) endCheckpoint(err error) {
-	if err != nil {
-		s.Checkpoint.Fail(err, s.record.State.Over)
-		return
-	}
-	s.Checkpoint.Stop()
-}
-
-// leaveToAgent keeps the checkpoint from saving a wait that the node's agent records. s may be nil.
-func (s *soloRecord) leaveToAgent() {
-	if s != nil {
-		s.Checkpoint.Follow(s.Launch, nil)
-	}
-}
-
 // waitAfter completes w for a start whose last span has followed some attempts, and has lasted until end.
 func (s *soloRecord) waitAfter(earlier sharingAttempts, w control.StartWait, part string, end time.Duration) *control.StartWait {
 	w.IdleNodes, w.Downtime = launch.Environment(os.Environ()).IdleNodes(), s.silence.Elapsed()
@@ -282,7 +252,17 @@ func (s *soloRecord) waitAfter(earlier sharingAttempts, w control.StartWait, par
 // endStart completes the record. part names the last span; if it is empty, reports divide that span into the phases of a start.
 func (s *soloRecord) endStart(w control.StartWait, part string) {
 	s.record.StartWait = s.waitAfter(s.sharingAttempts, w, part, s.record.State.Took)
-	if isNoticeable(s.Launch.Waited, s.record.State.Took) || s.record.State.Fallback != "" || s.wasRefused || part == control.PartPull {
+	s.saveIfNoticeable()
+}
+
+// saveIfNoticeable saves a completed record, unless its start was quick and ordinary. s may be nil.
+func (s *soloRecord) saveIfNoticeable() {
+	if s == nil {
+		return
+	}
+	spans := s.record.StartWait.Spans
+	isPull := spans[len(spans)-1].Name == control.PartPull
+	if isNoticeable(s.Launch.Waited, s.record.State.Took) || s.record.State.Fallback != "" || s.wasRefused || isPull {
 		lifecycle.WaitBriefly(s.Save)
 	}
 }
@@ -304,8 +284,23 @@ func (s *soloRecord) pulled(img *image.Image, fallback string) {
 	s.Checkpoint.Stop()
 }
 
-// opened adds the image's details and timings to the record. Call it before serving the image.
-func (s *soloRecord) opened(img *image.Image) {
+// opened completes the record of a start that has succeeded. Call it before serving the image.
+func (s *soloRecord) opened(img *image.Image) { s.endStart(s.addTimings(img), "") }
+
+// openedBesideSwarm is like opened, but saves nothing. It returns the wait for the swarm's record. s may be nil.
+func (s *soloRecord) openedBesideSwarm(img *image.Image) (began time.Time, _ control.StartWait) {
+	if s == nil {
+		return time.Now(), control.StartWait{}
+	}
+	w := s.addTimings(img)
+	s.record.StartWait = s.waitAfter(s.sharingAttempts, w, "", s.record.State.Took)
+	w = *s.record.StartWait
+	w.Spans = report.Waits(s.record) // names them, because the swarm's phases are not those of this start
+	return s.record.Began, w
+}
+
+// addTimings adds the image's details and phases to the record, and returns what they say about the wait.
+func (s *soloRecord) addTimings(img *image.Image) control.StartWait {
 	s.describe(img)
 	r := &s.record
 	mark := func(point string, at time.Duration) {
@@ -328,7 +323,7 @@ func (s *soloRecord) opened(img *image.Image) {
 	if w.Unindexed != "" && !slices.ContainsFunc(img.Layers, isLazy) {
 		mark(control.PointReady+string(control.Complete), r.State.Took)
 	}
-	s.endStart(w, "")
+	return w
 }
 
 func (s *soloRecord) current(readWait time.Duration) []control.Record {

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"sync"
 	"sync/atomic"
 	"time"
 
@@ -66,8 +67,8 @@ func (s *start) fromTasks(ctx context.Context, way route) (*image.Image, func(),
 		return img, leave, err
 	}
 
-	j.Background = new(atomic.Bool)
-	j.Background.Store(true)
+	s.solo.draft("")
+	j.Own = jobswarm.NewOwnStart()
 	var shared *image.Image
 	var leave func()
 	var joinErr error
@@ -78,17 +79,25 @@ func (s *start) fromTasks(ctx context.Context, way route) (*image.Image, func(),
 		defer close(joined)
 		shared, leave, joinErr = join(joining, quiet)
 	}()
-	img, err := s.openCached(ctx, s.ref, s.last, o)
+	img, err := s.openCached(ctx, s.ref, s.last, s.options)
 	if err != nil {
 		s.reason = startedTogether
-		j.Background.Store(false)
+		j.Own.Fail()
 		defer context.AfterFunc(ctx, cancel)()
 		<-joined
 		return shared, leave, joinErr
 	}
+	j.Own.Succeed(s.solo.openedBesideSwarm(img))
+	var recording sync.WaitGroup
+	recording.Go(func() {
+		<-joined
+		if joinErr != nil {
+			s.solo.saveIfNoticeable()
+		}
+	})
 	return img, func() {
 		cancel()
-		<-joined
+		recording.Wait()
 		if joinErr == nil {
 			_ = shared.Close()
 			leave()
@@ -112,7 +121,12 @@ func (p Opener) openCached(ctx context.Context, ref origin.Reference, cached ori
 		return nil, errors.Join(errors.New("the cached image may be outdated"), err)
 	}
 	o.Repo, o.Alone = repo, true
-	return image.OpenResolved(ctx, cached, repo, o)
+	confirmedAt := time.Now()
+	img, err := image.OpenResolved(ctx, cached, repo, o)
+	if err == nil {
+		img.ResolvedAt = confirmedAt
+	}
+	return img, err
 }
 
 // cachedVersion returns the version of an image that this node last ran, or else the one that it last resolved.

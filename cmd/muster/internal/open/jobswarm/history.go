@@ -70,9 +70,7 @@ func saveRecords(l launch.Launch, records []control.Record) (last string) {
 // beginEarlier returns a copy of r that begins with the task's earlier waits. The phases keep their absolute times.
 func beginEarlier(r control.Record, waited launch.Waited) control.Record {
 	d := waited.Total()
-	r.Began, r.Up = r.Began.Add(-d), max(r.Up-d, 0)
-	r.State.Took += d
-	r.State.Phases = shift(r.State.Phases, d)
+	r = extendBack(r, d)
 	if r.StartWait == nil {
 		return r
 	}
@@ -87,6 +85,14 @@ func beginEarlier(r control.Record, waited launch.Waited) control.Record {
 		}
 		w.Spans, w.Resolving = append(earlier, shift(w.Spans, d)...), w.Resolving+waited.Lookup
 	}
+	return r
+}
+
+// extendBack moves a record's beginning into the past, and leaves its StartWait to the caller.
+func extendBack(r control.Record, d time.Duration) control.Record {
+	r.Began, r.Up = r.Began.Add(-d), max(r.Up-d, 0)
+	r.State.Took += d
+	r.State.Phases = shift(r.State.Phases, d)
 	return r
 }
 

@@ -55,8 +55,8 @@ type Options struct {
 	// Brief gives up at once unless another node is already waiting. Otherwise, a script that starts containers on only one rank would
 	// wait out the full timeout for every image.
 	Brief bool
-	// Background, if not nil, is true while the container does not wait for Join, because it starts from the cache.
-	Background *atomic.Bool
+	// Own, if not nil, lets the container start without waiting for Join.
+	Own        *OwnStart
 	FromCaches *atomic.Int64 // see Recorder
 	// Downloads, if not nil, is set if no node has offered the image, and this one has had to fetch some of it.
 	Downloads *atomic.Bool
@@ -93,12 +93,12 @@ func Join(ctx context.Context, j Options, q control.StageRequest, o image.Option
 	ref, _ := origin.ParseReference(q.Image)
 	self := registration{Node: r.self, Port: port, Fabric: fabric, HasLayers: hasAll, HasPart: hasPart}
 	began := time.Now()
-	j.Checkpoint.Follow(l, func() []control.Record { return []control.Record{j.rendezvousRecord(q, began)} })
+	j.follow(l, func() []control.Record { return []control.Record{j.rendezvousRecord(q, began)} })
 	members, err := j.register(ctx, r, self)
 	if err != nil {
 		return nil, nil, err
 	}
-	if !j.isInBackground() {
+	if !j.Own.mayBypassJoin() {
 		l.Waited.OtherNodes = time.Since(began)
 	}
 	if members.Slow && ref.IsLocal() {
@@ -128,9 +128,9 @@ func Join(ctx context.Context, j Options, q control.StageRequest, o image.Option
 	recorder := &Recorder{Launch: l, FromCaches: j.FromCaches, Checkpoint: j.Checkpoint}
 	recorder.Records = func(time.Duration) []control.Record { return j.recordsOf(m, *fallback.Load()) }
 	o.OnReadWait = recorder.ReadWait
-	j.Checkpoint.Follow(l, func() []control.Record { return j.recordsOf(m, *fallback.Load()) })
+	j.follow(l, func() []control.Record { return j.recordsOf(m, *fallback.Load()) })
 	img, err := m.Open(opening, q, o)
-	ranFromCache := err != nil && ctx.Err() != nil && j.isInBackground() // the other nodes' records name this one
+	ranFromCache := err != nil && ctx.Err() != nil && j.Own.mayBypassJoin() // the other nodes' records name this one
 	if ranFromCache {
 		recorder.Records = func(time.Duration) []control.Record { return asMounted(j.recordsOf(m, "")) }
 	}
@@ -138,8 +138,8 @@ func Join(ctx context.Context, j Options, q control.StageRequest, o image.Option
 		lifecycle.WaitBriefly(recorder.Save)
 	}
 	if err != nil {
-		last := j.recordsOf(m, *fallback.Load()) // closing the member ends its jobs
-		j.Checkpoint.Follow(l, func() []control.Record { return slices.Clone(last) })
+		last := m.Records() // closing the member ends its jobs
+		j.follow(l, func() []control.Record { return slices.Clone(last) })
 		return nil, nil, err
 	}
 	img.Fallback = cmp.Or(img.Fallback, *fallback.Load())
@@ -182,13 +182,19 @@ func failsTheStart(err error, ref origin.Reference) bool {
 // lacksData reports whether a node's cache did not have all of an image.
 func lacksData(r control.Record) bool { return r.State.Bytes.Store < r.State.Total }
 
-func (j Options) isInBackground() bool { return j.Background != nil && j.Background.Load() }
+// follow makes the checkpoint describe Join, unless it has to describe the container's own start.
+func (j Options) follow(l launch.Launch, records func() []control.Record) {
+	if !j.Own.mayBypassJoin() {
+		j.Checkpoint.Follow(l, records)
+	}
+}
 
 func (j Options) recordsOf(m *agent.Member, fallback string) []control.Record {
+	hasOwnStart := j.Own.succeeds()
 	records := m.Records()
 	for i := range records {
-		if j.isInBackground() {
-			records[i].StartWait = new(control.StartWait)
+		if hasOwnStart {
+			records[i] = j.Own.replaceWait(records[i])
 		} else {
 			records[i].State.Fallback = cmp.Or(records[i].State.Fallback, fallback)
 		}
