@@ -90,6 +90,23 @@ func (j *timedJob) startOn(nodes []*node, attempts int, requests ...control.Stag
 	j.observe(&j.lost, time.Since(began)*time.Duration(len(nodes)))
 }
 
+// runCommand runs a command on all nodes, which is killed after some time, or ends once it has the image.
+func (j *timedJob) runCommand(limit time.Duration) {
+	began := time.Now()
+	cluster.FanOut(j.nodes, len(j.nodes), func(n *node) error {
+		defer func() { j.observe(&j.blocked, time.Since(began)) }()
+		ctx, cancel := context.WithTimeout(j.t.Context(), limit)
+		defer cancel()
+		return n.agent.Lease(ctx, control.Caller{}, j.request, func(e control.LeaseEvent) error {
+			if e.Image != nil {
+				cancel()
+			}
+			return nil
+		})
+	})
+	j.observe(&j.lost, time.Since(began)*time.Duration(len(j.nodes)))
+}
+
 func (j *timedJob) start() { j.startOn(j.nodes, 100, j.request) }
 
 func (j *timedJob) startWhenComplete() {
@@ -410,6 +427,12 @@ var injectedDelays = []struct {
 		j.must(j.proxy.Up())
 		time.Sleep(7 * time.Second) // as short as a pause between attempts
 		j.start()
+	}},
+	{"quick requeue of a command", report.CauseOrigin, func(j *timedJob) {
+		j.proxy.Inject(registry.Match{Ref: "1"}, -1, registry.Delay(8*time.Second))
+		j.runCommand(5 * time.Second)
+		time.Sleep(7 * time.Second)
+		j.runCommand(time.Minute)
 	}},
 	{"two images", report.CauseOrigin, func(j *timedJob) {
 		other := j.request

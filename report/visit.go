@@ -217,7 +217,7 @@ func (v *visit) isRetriedBy(next *visit, ends []int64) bool {
 		gap = kubeletRetryGap
 	}
 	endedBetween := slices.ContainsFunc(ends, func(end int64) bool { return v.start < end && end <= next.start })
-	wasEnded := v.State.Over || endedBetween
+	wasEnded := v.State.Over || endedBetween || v.Agentless // which has one record for each run
 	wasRequeued := wasEnded && v.Job != containerdJob
 	return !v.isReady() && !wasRequeued && next.start-v.end <= int64(gap)
 }

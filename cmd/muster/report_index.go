@@ -46,8 +46,8 @@ func (a *app) updateIndexRemedy(ctx context.Context, r *report.Report) {
 	case location != "":
 		r.Delays[i].Remedy = fmt.Sprintf("run 'muster index push --to-location %s' once, because no index of it was found in %s", r.Image, location)
 	case a.hasOwnIndex(ctx, ref):
-		r.Delays[i].Remedy = fmt.Sprintf("for a scheduler's jobs with an image and for other users, run 'muster index push %s' once, "+
-			"or set index.location; none is needed for your own commands on nodes without an agent, which have kept the index", r.Image)
+		r.Delays[i].Remedy = fmt.Sprintf("your own commands without an agent now have the index; for other users, and for starts through an agent, "+
+			"run 'muster index push %s' once, or set index.location", r.Image)
 	}
 }
 

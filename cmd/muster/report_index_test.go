@@ -35,7 +35,7 @@ func TestReportAdvisesOnlyAMissingIndex(t *testing.T) {
 	for _, tt := range []struct{ command, location, want string }{
 		{"cache ls", "", generic},
 		{"cache ls", dir + "/site", "run 'muster index push --to-location " + ref},
-		{"pull " + ref + " " + dir + "/a.sif", "", "for a scheduler's jobs with an image and for other users, run"},
+		{"pull " + ref + " " + dir + "/a.sif", "", "your own commands without an agent now have the index"},
 		{"index push --to-location --index-location " + dir + "/site " + ref, dir + "/site", "none is needed: the index is in " + dir},
 	} {
 		if _, errs, code := inProcess(t, strings.Fields("--store-dir "+dir+"/store "+tt.command)...); code != 0 {

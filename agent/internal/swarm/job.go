@@ -38,6 +38,7 @@ type Job struct {
 	finished   chan struct{}         // closed when run has returned
 	release    func()                // closes Session and indexes, once
 	ending     await.Mutex           // held while the consumer releases the image
+	wasLeft    atomic.Bool           // the holder of its lease has gone
 	ranOwnCopy atomic.Bool           // see serveOwnCopy
 	stalled    atomic.Pointer[error] // see Stalled
 

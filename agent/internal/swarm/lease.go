@@ -67,6 +67,7 @@ func (sw *Swarm) lease(ctx context.Context, c control.Caller, request resolve.Re
 	if sw.ctx.Err() != nil {
 		return control.Errorf(control.CodeNoAgent, "%v", errStopped)
 	}
+	j.wasLeft.Store(ctx.Err() != nil)
 	err = errors.Join(err, sw.End(j))
 	// A peer normally ends the job when its own lease ends, but a peer that runs no task never has a lease. Tell those peers to end the job
 	// now. Otherwise, agents up to release 0.2.0 would keep the job for an hour.

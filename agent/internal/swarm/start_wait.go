@@ -85,6 +85,9 @@ func (j *Job) addWaits(r *control.Record) {
 		s.Offline, s.Fallback = true, "the start fell back on the user's cached copy: "+s.Error
 	case isUnfinished && j.ranOwnCopy.Load():
 		s.Fallback = cmp.Or(s.Fallback, "the user's cached copy was started, without waiting for the agent's download")
+	case !s.Done() && j.wasLeft.Load(): // no epilog says so, and the next lease is no retry
+		s.Over = true
+		return
 	default:
 		return
 	}

@@ -140,7 +140,7 @@ func (p Opener) recordAtAgent(s *soloRecord, outcome error) error {
 // joinStage makes a record part of one stage for all nodes of a step, unless this node already has a record of that kind in it.
 func (p Opener) joinStage(s *soloRecord, l launch.Launch, kind string) (isFirst bool) {
 	id := l.Job + "/" + store.Key(fmt.Sprintln(kind, l.Step, s.record.Image))[:16]
-	isFirst = p.claimOnNode(id)
+	isFirst = p.claimOnNode(jobswarm.InRun(id))
 	if isFirst {
 		s.Launch, s.record.ID, s.record.Hosts, s.record.WaitOnly = l, id, l.Nodes, true
 	}

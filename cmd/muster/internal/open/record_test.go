@@ -156,3 +156,30 @@ func TestCancelAfterAFallbackKeepsTheWait(t *testing.T) {
 		}
 	})
 }
+
+// A step is killed after 9 s, and its job waits 5 s in the queue. The next run has the same stage.
+func TestRunBeforeARequeueCounts(t *testing.T) {
+	t.Setenv("HOME", t.TempDir())
+	t.Setenv("XDG_STATE_HOME", t.TempDir())
+	run := func(began time.Time, phase string, took time.Duration) {
+		r := jobswarm.Recorder{Launch: launch.Launch{Job: "slurm-7", Self: "n1"}, Records: func(time.Duration) []control.Record {
+			return []control.Record{{
+				ID: "stage", Job: "slurm-7", Hosts: []string{"n1"}, Began: began, State: control.HostState{Host: "n1", Phase: phase, Took: took},
+				StartWait: &control.StartWait{Spans: []control.Phase{{End: took}}},
+			}}
+		}}
+		r.Save()
+	}
+	began := time.Now()
+	t.Setenv("SLURM_RESTART_COUNT", "")
+	run(began, control.PhaseWaiting, 9*time.Second)
+	t.Setenv("SLURM_RESTART_COUNT", "1")
+	run(began.Add(14*time.Second), control.PhaseDone, 6*time.Second)
+	var r *report.Report
+	err := jobswarm.History{}.Records(t.Context(), control.RecordsRequest{Job: "slurm-7"}, func(e control.RecordsEvent) {
+		r, _ = report.Of(e.Stages[0], e.Hosts, 0)
+	})
+	if err != nil || r.Waiting != 15 || r.EarlierRuns != 9 {
+		t.Errorf("%+v, %v", r, err)
+	}
+}

@@ -121,7 +121,7 @@ func saveRecord(l launch.Launch, r control.Record) (path string, _ error) {
 	if err := os.MkdirAll(dir, 0o700); err != nil {
 		return "", err
 	}
-	file := filepath.Join(dir, shortKey(r.ID+" "+l.Self)+".json")
+	file := filepath.Join(dir, shortKey(InRun(r.ID+" "+l.Self))+".json")
 	if err := os.WriteFile(file+".new", b, 0o600); err != nil {
 		return "", errors.Join(err, os.Remove(file+".new"))
 	}
