@@ -33,6 +33,8 @@ type Launch struct {
 type Waited struct {
 	Lookup    time.Duration // for the registry
 	OtherTask time.Duration // for another task's download into Apptainer's cache
+	// FailedAgent is the time until the node's agent had failed without an answer.
+	FailedAgent time.Duration `json:",omitempty"`
 	// OtherNodes is the time until the step's nodes had met to share the download.
 	OtherNodes time.Duration `json:",omitempty"`
 	// Copy is the time in which a pull copied its SIF from Apptainer's cache.
@@ -42,7 +44,9 @@ type Waited struct {
 }
 
 // Total returns the sum of the waits.
-func (w Waited) Total() time.Duration { return w.Lookup + w.OtherTask + w.OtherNodes + w.Copy }
+func (w Waited) Total() time.Duration {
+	return w.Lookup + w.OtherTask + w.FailedAgent + w.OtherNodes + w.Copy
+}
 
 // IsFirstNode reports whether this is the launch's first or only node. That node does the work that is needed once per launch.
 func (l Launch) IsFirstNode() bool { return len(l.Nodes) == 0 || l.Nodes[0] == l.Self }

@@ -8,6 +8,7 @@ import (
 	"io"
 	"log/slog"
 	"os"
+	"time"
 
 	"github.com/muster-hpc/muster/agent"
 	"github.com/muster-hpc/muster/agent/control"
@@ -107,6 +108,7 @@ func (p Opener) ResolveThroughAgent(ctx context.Context, name string) (none orig
 func (p Opener) openWhole(ctx context.Context, name string, ref origin.Reference, o image.Options) (_ *image.Image, done func(), _ error) {
 	s := start{Opener: p, launch: launch.Current(), name: name, ref: ref, options: o}
 	s.launch.Waited = p.Waited
+	began := time.Now()
 	var agentErr error
 	var needsLayers bool
 	var leave func()
@@ -131,6 +133,9 @@ func (p Opener) openWhole(ctx context.Context, name string, ref origin.Reference
 		return nil, nil, agentErr
 	}
 	recordsItself := leave == nil && p.Pulls && s.launch.Job != ""
+	if agentErr != nil && !isAnswer(agentErr) {
+		s.launch.Waited, s.launch.FailedAgent = p.Waited, time.Since(began) // which includes the credential helper
+	}
 	record := newSoloRecord(s.launch, ref.String())
 	if recordsItself {
 		record.observe(&o, p.fromCaches)
@@ -144,7 +149,7 @@ func (p Opener) openWhole(ctx context.Context, name string, ref origin.Reference
 		} else if recordsItself {
 			record.record.State.Over = errors.Is(ctx.Err(), context.Canceled)
 			record.failed(err)
-			record.endCheckpoint(err)
+			record.endCheckpoint(err, false)
 		}
 		return nil, nil, err
 	}

@@ -2,9 +2,15 @@ package open
 
 import (
 	"cmp"
+	"context"
+	"sync"
 	"time"
 
 	"github.com/muster-hpc/muster/agent/control"
+	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
+	"github.com/muster-hpc/muster/cmd/muster/internal/lifecycle"
+	"github.com/muster-hpc/muster/cmd/muster/internal/open/jobswarm"
+	"github.com/muster-hpc/muster/internal/await"
 )
 
 // draft makes the checkpoint describe the attempt that begins now. For part, see endStart. s may be nil.
@@ -17,23 +23,57 @@ func (s *soloRecord) draft(part string) {
 		r := before
 		r.State.Phase, r.State.Ready, r.State.Took = control.PhaseWaiting, "", time.Since(r.Began)
 		last := cmp.Or(part, s.unfinishedPart(r.State.Took-earlier.aloneFrom))
-		r.StartWait = s.waitAfter(earlier, control.StartWait{}, last, r.State.Took)
+		var w control.StartWait
+		if part == control.PartResolve {
+			w.Resolving = r.State.Took
+		}
+		r.StartWait = s.waitAfter(earlier, w, last, r.State.Took)
 		return []control.Record{r}
 	})
 }
 
-// endCheckpoint is called after the start's own record, if any, has been saved.
-func (s *soloRecord) endCheckpoint(err error) {
-	if err != nil {
-		s.Checkpoint.Fail(err, s.record.State.Over)
-		return
+// endCheckpoint is called after the start's own record, if any, has been saved. goesOn says that the caller has another way after an error.
+func (s *soloRecord) endCheckpoint(err error, goesOn bool) {
+	switch wasCancelled := s.record.State.Over; {
+	case err == nil:
+		go s.Checkpoint.Stop()
+	case goesOn && !wasCancelled:
+		s.Checkpoint.Finish(func(state *control.HostState) {
+			state.Phase, state.Ready, state.Error, state.Code = control.PhaseDone, control.Mounted, "", 0
+			state.Fallback = "the start went on without sharing the image: " + err.Error()
+		})
+	default:
+		s.Checkpoint.Finish(func(state *control.HostState) { jobswarm.MarkFailed(state, err, wasCancelled) })
 	}
-	s.Checkpoint.Stop()
 }
 
 // leaveToAgent keeps the checkpoint from saving a wait that the node's agent records. s may be nil.
 func (s *soloRecord) leaveToAgent() {
 	if s != nil {
 		s.Checkpoint.Follow(s.Launch, nil)
+	}
+}
+
+// WatchWait keeps a provisional record of a task's wait before it opens an image, until stop is called. part names that wait.
+func (p Opener) WatchWait(name string, earlier launch.Waited, part string) (stop func()) {
+	ctx, cancel := context.WithCancel(context.Background())
+	began := time.Now()
+	var watching sync.WaitGroup
+	watching.Go(func() {
+		if await.Sleep(ctx, SlowStart) != nil {
+			return
+		}
+		s := p.recordOfWait(name, earlier, "waiting for "+part)
+		if s == nil {
+			return
+		}
+		s.record.Began, s.Checkpoint = began, jobswarm.StartCheckpoint(0, s.stepNodes)
+		s.draft(part)
+		<-ctx.Done()
+		s.Checkpoint.Stop()
+	})
+	return func() {
+		cancel()
+		lifecycle.WaitBriefly(watching.Wait)
 	}
 }

@@ -13,6 +13,7 @@ import (
 	"runtime"
 	"strings"
 	"sync/atomic"
+	"time"
 
 	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/origin"
@@ -95,7 +96,7 @@ func (p Opener) Open(ctx context.Context, l *launch.Launch, name string, o image
 		p.solo = newSoloRecord(*l, ref.String())
 		p.solo.observe(&o, p.fromCaches)
 		if len(l.Nodes) > 0 && !p.shares(o) {
-			p.joinStage(p.solo, *l, "unshared")
+			p.joinStage(p.solo, *l, "unshared", time.Time{})
 		}
 	}
 	img, leave, err := p.open(ctx, l, name, ref, o)
@@ -107,7 +108,7 @@ func (p Opener) Open(ctx context.Context, l *launch.Launch, name string, o image
 			p.solo.record.State.Over = errors.Is(ctx.Err(), context.Canceled)
 		}
 		p.record(p.solo, *l, img, leave == nil, err)
-		p.solo.endCheckpoint(err)
+		p.solo.endCheckpoint(err, p.StagedOnly && !sitepolicy.IsRefusal(err))
 	}
 	if err != nil {
 		_ = o.Store.Close()

@@ -83,23 +83,13 @@ var ErrUsedCache = errors.New("the cached version was used")
 
 // RecordWaited records the waits of a task that goes on without opening the image.
 func (p Opener) RecordWaited(name string, waited launch.Waited, outcome error) {
-	ref, err := parse(name)
-	if err != nil || !isNoticeable(waited, 0) {
+	if !isNoticeable(waited, 0) {
 		return
 	}
-	l := launch.Current()
-	l.Waited = waited
-	record := newSoloRecord(l, ref.String())
-	if launch.IsParallel() {
-		isFirst := p.joinStage(record, l, "waited")
-		if !isFirst || len(l.Nodes) == 0 {
-			return
-		}
-	}
-	if l.Job == "" {
+	record := p.recordOfWait(name, waited, "waited")
+	if record == nil {
 		return
 	}
-	record.record.WaitOnly = true
 	agentErr := p.recordAtAgent(record, outcome)
 	switch {
 	case agentErr == nil:
@@ -109,6 +99,27 @@ func (p Opener) RecordWaited(name string, waited launch.Waited, outcome error) {
 		record.record.State.Offline = errors.Is(outcome, ErrUsedCache)
 		record.endStart(control.StartWait{}, "")
 	}
+}
+
+// recordOfWait returns the record for the waits of a task that has not opened the image. It is nil outside a job, and if another task
+// of a parallel launch has just begun such a record on this node.
+func (p Opener) recordOfWait(name string, waited launch.Waited, kind string) *soloRecord {
+	ref, err := parse(name)
+	l := launch.Current()
+	if err != nil || l.Job == "" {
+		return nil
+	}
+	l.Waited = waited
+	record := newSoloRecord(l, ref.String())
+	record.record.WaitOnly = true
+	if !launch.IsParallel() {
+		return record
+	}
+	isFirst := p.joinStage(record, l, kind, time.Now().Truncate(SlowStart))
+	if !isFirst || len(l.Nodes) == 0 {
+		return nil
+	}
+	return record
 }
 
 // recordAtAgent gives the waits of RecordWaited to the node's agent, where reports of a period find them.
@@ -137,10 +148,10 @@ func (p Opener) recordAtAgent(s *soloRecord, outcome error) error {
 	return client.OwnWait(ctx, q)
 }
 
-// joinStage makes a record part of one stage for all nodes of a step, unless this node already has a record of that kind in it.
-func (p Opener) joinStage(s *soloRecord, l launch.Launch, kind string) (isFirst bool) {
+// joinStage makes a record part of one stage for all nodes of a step, unless this node already has a record of that kind and time in it.
+func (p Opener) joinStage(s *soloRecord, l launch.Launch, kind string, when time.Time) (isFirst bool) {
 	id := l.Job + "/" + store.Key(fmt.Sprintln(kind, l.Step, s.record.Image))[:16]
-	isFirst = p.claimOnNode(jobswarm.InRun(id))
+	isFirst = p.claimOnNode(fmt.Sprintln(id, when.Unix()))
 	if isFirst {
 		s.Launch, s.record.ID, s.record.Hosts, s.record.WaitOnly = l, id, l.Nodes, true
 	}
@@ -211,10 +222,14 @@ func (s *soloRecord) sharingFailed(err error) {
 	if !errors.Is(err, jobswarm.ErrNoPeers) {
 		attempt.Name, s.failure = control.PartRetry, err.Error()
 	}
-	if answer, ok := errors.AsType[*control.Error](err); ok && answer.Code != control.CodeNoAgent {
-		s.wasRefused = true
-	}
+	s.wasRefused = s.wasRefused || isAnswer(err)
 	s.attempts, s.aloneFrom = append(s.attempts, attempt), attempt.End
+}
+
+// isAnswer reports whether an error comes from a swarm that was working.
+func isAnswer(err error) bool {
+	answer, ok := errors.AsType[*control.Error](err)
+	return ok && answer.Code != control.CodeNoAgent
 }
 
 // failed records a start that has ended without an image.
@@ -281,7 +296,7 @@ func (s *soloRecord) pulled(img *image.Image, fallback string) {
 	s.describe(img)
 	s.record.State.Fallback = fallback
 	s.endStart(control.StartWait{}, control.PartPull)
-	s.Checkpoint.Stop()
+	s.endCheckpoint(nil, false)
 }
 
 // opened completes the record of a start that has succeeded. Call it before serving the image.

@@ -146,7 +146,7 @@ func TestCancelAfterAFallbackKeepsTheWait(t *testing.T) {
 		s.draft("")
 		time.Sleep(100 * time.Millisecond)
 		Opener{}.record(s, l, nil, true, context.Canceled)
-		s.endCheckpoint(context.Canceled)
+		s.endCheckpoint(context.Canceled, false)
 		var all []*report.Report
 		err := jobswarm.History{}.Records(t.Context(), control.RecordsRequest{Job: l.Job}, func(e control.RecordsEvent) {
 			all, _ = report.OfJob(e.Stages, e.Hosts, 0)
@@ -171,9 +171,7 @@ func TestRunBeforeARequeueCounts(t *testing.T) {
 		r.Save()
 	}
 	began := time.Now()
-	t.Setenv("SLURM_RESTART_COUNT", "")
 	run(began, control.PhaseWaiting, 9*time.Second)
-	t.Setenv("SLURM_RESTART_COUNT", "1")
 	run(began.Add(14*time.Second), control.PhaseDone, 6*time.Second)
 	var r *report.Report
 	err := jobswarm.History{}.Records(t.Context(), control.RecordsRequest{Job: "slurm-7"}, func(e control.RecordsEvent) {
@@ -182,4 +180,29 @@ func TestRunBeforeARequeueCounts(t *testing.T) {
 	if err != nil || r.Waiting != 15 || r.EarlierRuns != 9 {
 		t.Errorf("%+v, %v", r, err)
 	}
+}
+
+// A task has looked up its image for 1 s, and is killed after waiting 20 s for another task's conversion.
+func TestWaitBeforeOpeningHasAProvisionalRecord(t *testing.T) {
+	t.Setenv("HOME", t.TempDir())
+	t.Setenv("XDG_STATE_HOME", t.TempDir())
+	t.Setenv("SLURM_JOB_ID", "7")
+	synctest.Test(t, func(t *testing.T) {
+		var r *report.Report
+		read := func() error {
+			return jobswarm.History{}.Records(t.Context(), control.RecordsRequest{Job: "slurm-7"}, func(e control.RecordsEvent) {
+				r, _ = report.Of(e.Stages[0], e.Hosts, 0)
+			})
+		}
+		stop := Opener{}.WatchWait("127.0.0.1:1/app:1", launch.Waited{Lookup: time.Second}, control.PartOtherTask)
+		time.Sleep(20 * time.Second)
+		synctest.Wait()
+		if err := read(); err != nil || r.Waiting < 0.9*21 || r.Waiting > 21 || r.Delays[0].Phase != control.PartOtherTask {
+			t.Errorf("%+v, %v", r, err)
+		}
+		stop()
+		if read() == nil {
+			t.Error("the record has outlived the wait")
+		}
+	})
 }

@@ -149,9 +149,11 @@ func (s *start) open(ctx context.Context) (img *image.Image, leave func(), err e
 		if s.isLike(s.tasksErr, origin.ErrUnreachable) && s.wrappersCopyIsNewer() { // the one version that all nodes have
 			s.options.LastDigest = ""
 		}
+		began := time.Now()
 		img, err = s.fromOwnSources(ctx, s.name, s.ref, s.options, s.isLike(s.agentErr, origin.ErrUnreachable))
 		if origin.Unavailable(err) && s.HasSeeds() && s.isLike(s.agentErr, control.ErrNoAgent) && !s.askedAgain { // it may have restarted meanwhile
 			s.agent, s.askedAgain = true, true
+			s.launch.Lookup += time.Since(began)
 			return s.open(ctx)
 		}
 		return img, nil, s.causeOf(err, s.agentErr)

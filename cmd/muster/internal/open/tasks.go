@@ -33,6 +33,9 @@ func (s *start) fromTasks(ctx context.Context, way route) (*image.Image, func(),
 		q.OwnCopy = s.wrappersCopy()
 	}
 	l := s.launch
+	if !isAnswer(s.agentErr) { // otherwise the agent has a record
+		l.FailedAgent = s.agentWait
+	}
 	if s.earlierStarts > 0 {
 		l.Step = fmt.Sprint(l.Step, " start ", s.earlierStarts+1)
 	}

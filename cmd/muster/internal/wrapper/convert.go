@@ -107,7 +107,9 @@ func (c *call) fill(ctx context.Context, s source) error {
 		}
 		c.announce("waiting for another task to convert")
 		began := time.Now()
+		endWatch := c.opener.WatchWait(c.ImageArg(), c.waited, control.PartOtherTask)
 		lock, err = s.Entry.Lock(ctx)
+		endWatch()
 		waited = time.Since(began)
 		c.waited.OtherTask += waited
 	}

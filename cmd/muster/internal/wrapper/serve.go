@@ -8,6 +8,7 @@ import (
 	"os"
 	"time"
 
+	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/store"
@@ -205,7 +206,9 @@ func (s *server) shareDownload(ctx context.Context, notes io.Writer) {
 	if s.export.isOpeningElsewhere() {
 		fmt.Fprintf(notes, "muster: waiting for another task to open %s\n", s.Source.URI)
 		began := time.Now()
+		endWatch := s.opener.WatchWait(s.Source.URI, s.launch.Waited, control.PartOtherTask)
 		s.export.awaitOpened(ctx)
+		endWatch()
 		s.launch.OtherTask += time.Since(began)
 	}
 	r, err := s.Source.Entry.Record()

@@ -15,6 +15,7 @@ import (
 
 	ocispec "github.com/opencontainers/image-spec/specs-go/v1"
 
+	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/store"
@@ -123,6 +124,7 @@ func (c *call) openCache() apptainer.Cache {
 func (c *call) lookUp(ctx context.Context, cache apptainer.Cache) (source, error) {
 	began := time.Now()
 	defer func() { c.waited.Lookup, c.waited.Helper = c.waited.Lookup+time.Since(began), credhelper.Elapsed() }()
+	defer c.opener.WatchWait(c.ImageArg(), c.waited, control.PartResolve)()
 	s := c.newSource(c.ImageArg())
 	s.Entry.Cache = cache
 	repo, err := c.opener.Repository(s.URI)

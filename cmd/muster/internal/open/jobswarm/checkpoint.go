@@ -99,26 +99,24 @@ func (c *Checkpoint) save(l launch.Launch, records []control.Record) {
 	}
 }
 
-// Stop ends the checkpoint of a start that has succeeded.
+// Stop ends the checkpoint, and removes its provisional record. It blocks while the file server is down.
 func (c *Checkpoint) Stop() {
 	c.stop()
-	go func() {
-		c.mu.Lock()
-		defer c.mu.Unlock()
-		c.removeUnless("")
-	}()
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.removeUnless("")
 }
 
-// Fail ends the checkpoint of a start that has failed or was cancelled. If its last record is provisional, Fail saves a final one.
-// It returns after a short timeout even if the file server is down.
-func (c *Checkpoint) Fail(err error, wasCancelled bool) {
+// Finish ends the checkpoint of a start that has no image. If its last record is provisional, Finish saves a final one with the state
+// that mark sets. It returns after a short timeout even if the file server is down.
+func (c *Checkpoint) Finish(mark func(*control.HostState)) {
 	c.stop()
 	if c.provisional.Load() == nil {
 		return
 	}
 	l, records := c.current()
 	for i := range records {
-		MarkFailed(&records[i].State, err, wasCancelled)
+		mark(&records[i].State)
 	}
 	lifecycle.WaitBriefly(func() { c.save(l, records) })
 }

@@ -5,6 +5,7 @@ import (
 	"context"
 	"encoding/json"
 	"errors"
+	"fmt"
 	"io/fs"
 	"log/slog"
 	"maps"
@@ -34,7 +35,7 @@ const (
 )
 
 // History reads the records that the user's jobs write when they run without agents. The records are stored in the home directory, so that
-// login nodes can read them. Each job has a directory, in which each node writes one file per staging operation.
+// login nodes can read them. Each job has a directory, in which each node writes one file per start.
 type History struct{}
 
 type storedRecord struct {
@@ -77,12 +78,16 @@ func beginEarlier(r control.Record, waited launch.Waited) control.Record {
 	w := *r.StartWait
 	r.StartWait, w.CredentialHelper, w.Reads = &w, credhelper.Elapsed(), shift(w.Reads, d)
 	if d > 0 && len(w.Spans) > 0 {
-		earlier := []control.Phase{
-			{Name: control.PartResolve, End: waited.Lookup},
-			{Name: control.PartOtherTask, Start: waited.Lookup, End: waited.Lookup + waited.OtherTask},
-			{Name: control.PartRendezvous, Start: waited.Lookup + waited.OtherTask, End: d - waited.Copy},
-			{Name: control.PartCopy, Start: d - waited.Copy, End: d},
+		var earlier []control.Phase
+		var end time.Duration
+		add := func(part string, took time.Duration) {
+			earlier, end = append(earlier, control.Phase{Name: part, Start: end, End: end + took}), end+took
 		}
+		add(control.PartResolve, waited.Lookup)
+		add(control.PartOtherTask, waited.OtherTask)
+		add(control.PartRetry, waited.FailedAgent)
+		add(control.PartRendezvous, waited.OtherNodes)
+		add(control.PartCopy, waited.Copy)
 		w.Spans, w.Resolving = append(earlier, shift(w.Spans, d)...), w.Resolving+waited.Lookup
 	}
 	return r
@@ -121,7 +126,7 @@ func saveRecord(l launch.Launch, r control.Record) (path string, _ error) {
 	if err := os.MkdirAll(dir, 0o700); err != nil {
 		return "", err
 	}
-	file := filepath.Join(dir, shortKey(InRun(r.ID+" "+l.Self))+".json")
+	file := filepath.Join(dir, shortKey(fmt.Sprintln(r.ID, l.Self, r.Began.UnixNano()))+".json") // a requeued job or a second mpirun has the same stage
 	if err := os.WriteFile(file+".new", b, 0o600); err != nil {
 		return "", errors.Join(err, os.Remove(file+".new"))
 	}

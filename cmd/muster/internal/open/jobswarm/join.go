@@ -98,7 +98,7 @@ func Join(ctx context.Context, j Options, q control.StageRequest, o image.Option
 	if err != nil {
 		return nil, nil, err
 	}
-	if !j.Own.mayBypassJoin() {
+	if j.Own == nil {
 		l.Waited.OtherNodes = time.Since(began)
 	}
 	if members.Slow && ref.IsLocal() {
@@ -137,9 +137,11 @@ func Join(ctx context.Context, j Options, q control.StageRequest, o image.Option
 	if failsTheStart(err, ref) || ranFromCache {
 		lifecycle.WaitBriefly(recorder.Save)
 	}
+	if err != nil && !j.Own.mayBypassJoin() {
+		last := j.recordsOf(m, *fallback.Load()) // closing the member ends its jobs
+		j.Checkpoint.Follow(l, func() []control.Record { return slices.Clone(last) })
+	}
 	if err != nil {
-		last := m.Records() // closing the member ends its jobs
-		j.follow(l, func() []control.Record { return slices.Clone(last) })
 		return nil, nil, err
 	}
 	img.Fallback = cmp.Or(img.Fallback, *fallback.Load())
@@ -149,8 +151,10 @@ func Join(ctx context.Context, j Options, q control.StageRequest, o image.Option
 	var saving sync.WaitGroup
 	saving.Go(recorder.Save) // save now, because the scheduler may kill this process before the image is closed
 	return img, func() {
-		saving.Wait()
-		recorder.Save()
+		lifecycle.WaitBriefly(func() {
+			saving.Wait()
+			recorder.Save()
+		})
 		stop()
 		m.Close()
 	}, nil
@@ -190,12 +194,12 @@ func (j Options) follow(l launch.Launch, records func() []control.Record) {
 }
 
 func (j Options) recordsOf(m *agent.Member, fallback string) []control.Record {
-	hasOwnStart := j.Own.succeeds()
 	records := m.Records()
 	for i := range records {
-		if hasOwnStart {
-			records[i] = j.Own.replaceWait(records[i])
-		} else {
+		if j.Own != nil {
+			records[i] = j.Own.addTo(records[i])
+		}
+		if !j.Own.mayBypassJoin() {
 			records[i].State.Fallback = cmp.Or(records[i].State.Fallback, fallback)
 		}
 	}

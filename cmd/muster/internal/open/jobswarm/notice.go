@@ -74,7 +74,7 @@ func claimSecond(l launch.Launch, subject string) (isSecond, isKnown bool) {
 
 // claim returns fs.ErrExist if another task of the job has claimed subject.
 func claim(l launch.Launch, subject string) error {
-	link, err := jobFile(l.Job, InRun(subject), ".notice")
+	link, err := jobFile(l.Job, inRun(os.Getenv, subject), ".notice")
 	if err != nil || l.Job == "" {
 		return errors.ErrUnsupported
 	}
@@ -85,9 +85,6 @@ func claim(l launch.Launch, subject string) error {
 func inRun(getenv func(string) string, subject string) string {
 	return subject + " " + getenv("SLURM_RESTART_COUNT")
 }
-
-// InRun qualifies a subject with the current run of this process's job.
-func InRun(subject string) string { return inRun(os.Getenv, subject) }
 
 // WasTold is the opposite of ClaimFallback for a hook, whose environment is not the job's. If in doubt, it reports false.
 func WasTold(getenv func(string) string, job, subject string) bool {
