@@ -434,6 +434,13 @@ var injectedDelays = []struct {
 		time.Sleep(7 * time.Second)
 		j.runCommand(time.Minute)
 	}},
+	{"command with a stalled cache", report.CauseUnknown, func(j *timedJob) {
+		j.request.Setup = 6 * time.Second
+		time.Sleep(j.request.Setup)
+		j.observe(&j.lost, 4*j.request.Setup)
+		j.observe(&j.blocked, 4*j.request.Setup)
+		j.runCommand(time.Minute)
+	}},
 	{"two images", report.CauseOrigin, func(j *timedJob) {
 		other := j.request
 		other.Image = j.proxy.Addr + "/test/image@" + string(j.resolved().Digest)

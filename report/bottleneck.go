@@ -61,19 +61,29 @@ func linksBesideOrigin(hosts []Host, seconds float64, waitOf func(Host) float64)
 	return withLikeLinks(node, waited, part)
 }
 
-// aboutOrigin continues a sentence that blames the image's origin with its outage, or with what else could have caused the wait.
-func (e explainer) aboutOrigin(hosts []Host) string {
+// aboutOrigin continues a sentence that blames the image's origin with what else could have caused the wait, and with its outage.
+func (e explainer) aboutOrigin(hosts []Host) string { return e.doubtsAboutOrigin(hosts) + e.outage() }
+
+// unlessLocal doubts a wait for the origin that no other source can be compared with. Only agents notice that a disk has stalled them.
+func (e explainer) unlessLocal() string {
+	if e.by.agentless {
+		return ", unless a node's link was slow or its disk stalled"
+	}
+	return ", unless a node's link was slow"
+}
+
+func (e explainer) doubtsAboutOrigin(hosts []Host) string {
 	// Only faster data from peers shows that a node's link is fast, and only for the node that received it.
 	fetchers := fetchersAmong(hosts)
 	untested := slices.DeleteFunc(slices.Clone(fetchers), func(h Host) bool {
 		return !hasNoPeerData(h.Bytes) && !workOf(h).werePeersAsSlow()
 	})
 	areFetchersUntested := 2*len(untested) > len(fetchers)
-	switch outage := e.outage(); {
-	case outage != "":
-		return outage
-	case len(e.run) == 1 || e.r.Bytes.Peer == 0 || hasNoPeerData(e.r.Bytes) || areFetchersUntested:
-		return ", unless a node's link was slow"
+	if len(e.run) == 1 || e.r.Bytes.Peer == 0 || hasNoPeerData(e.r.Bytes) || areFetchersUntested {
+		return e.unlessLocal()
+	}
+	if e.outage() != "" {
+		return ""
 	}
 	abandoned, _ := abandonedPeer(hosts)
 	if node := cmp.Or(abandoned, e.lastAtOrigin()); node != "" {
@@ -266,7 +276,7 @@ func (e explainer) waitedForOrigin(seconds float64, hosts []Host, waitOf func(*v
 }
 
 // isNegligibleShare reports whether some bytes are too few of those from the origin to show its speed, as for a probe or an index.
-func isNegligibleShare(bytes, all int64) bool { return bytes <= min(max(all/100, 64<<10), 1<<20) }
+func isNegligibleShare(bytes, all int64) bool { return bytes <= min(max(all/100, minFetched), 1<<20) }
 
 // fetcherTest returns a function that reports whether one of the hosts has fetched more than a negligible share from the origin.
 func fetcherTest(hosts []Host) (isFetcher func(Host) bool) {

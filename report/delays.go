@@ -19,7 +19,7 @@ const (
 
 // A Delay is a phase that made a whole start slow.
 type Delay struct {
-	Phase   string  `json:"phase"`   // start, requeue, request, rendezvous, retry, resolve, index, checks, mount, download, pull, copy, other task, later step (on some nodes), pod or read
+	Phase   string  `json:"phase"`   // start, requeue, setup, request, rendezvous, retry, resolve, index, checks, mount, download, pull, copy, other task, later step (on some nodes), pod or read
 	Seconds float64 `json:"seconds"` // duration on the node that waited longest
 	Cause   string  `json:"cause"`
 	Remedy  string  `json:"remedy"`
@@ -210,6 +210,8 @@ func (e explainer) causeOf(phase string, seconds float64) Delay {
 	switch phase {
 	case phaseRequest:
 		return e.unexplained("before the agent of node %s got the request")
+	case control.PartSetup:
+		return e.unexplained("while node %s opened its cache and prepared the start")
 	case control.PartLaterStep, control.PartSubsetStep:
 		if measured(e.longest.Record).LaterHelper.Seconds() >= enough*e.longest.laterSteps() {
 			return slowHelper(" in later steps")
@@ -317,7 +319,7 @@ func (e explainer) resolving(seconds float64) Delay {
 	cause := "the registry was slow to resolve the image"
 	isLookup := func(p control.Phase) bool { return p.Name == control.PartResolve && p.End > p.Start }
 	if e.by.agentless || slices.ContainsFunc(measured(e.longest.Record).Spans, isLookup) { // only agents record failed requests
-		cause += ", or unavailable"
+		cause += ", or unavailable" + e.unlessLocal()
 	} else { // one node asks for all, also for the index
 		resolver := slices.MaxFunc(e.witnesses(), func(a, b *visit) int { return cmp.Compare(measured(a.Record).Resolving, measured(b.Record).Resolving) })
 		cause += ", unless the link of node " + resolver.State.Host + " was slow"

@@ -69,7 +69,8 @@ type Report struct {
 	Instance string   `json:"instance,omitempty"` // the hosts' instance type, if the scheduler knows it and all have the same
 	Notes    []string `json:"notes,omitempty"`    // what is missing or assumed
 
-	isPull        bool    // see control.PartPull
+	isPull        bool // see control.PartPull
+	isAgentless   bool
 	slowSender    string  // during the reads
 	originRate    float64 // B/s, if reads have waited for the registry
 	wasDisrupted  bool    // see runmark.Disrupted
@@ -80,6 +81,9 @@ type Report struct {
 
 // IsPull reports whether the job converted the image to a file, and did not mount it.
 func (r *Report) IsPull() bool { return r.isPull }
+
+// IsAgentless reports whether the job's own processes fetched the image. They do not record a quick start on one node.
+func (r *Report) IsAgentless() bool { return r.isAgentless }
 
 // Reuse says what hosts took from layers of the image's earlier versions.
 type Reuse struct {
@@ -206,7 +210,7 @@ func (r *Report) add(v *visit, e *Earlier) {
 		Ready: c.State.Ready, Mount: c.State.Mount,
 		Phases: map[string]float64{}, Bytes: Sources{c.State.Bytes, c.State.Sent}, Late: c.State.Late, Work: c.Work, Bound: c.Bound.Seconds(), Earlier: e,
 		ReadWait: v.reads(), StartWait: length(v.own), Idle: v.cost.forPeer, Overlap: v.overlap(), Prefetched: measured(c).Prefetched,
-		rendezvous: v.phases[control.PartRendezvous], laterSteps: v.laterSteps(), request: v.phases[phaseRequest],
+		rendezvous: v.phases[control.PartRendezvous], laterSteps: v.laterSteps(), request: v.phases[phaseRequest] + v.phases[control.PartSetup],
 		readsFiles: originOf(c.Image) == sourceFileSystem,
 	}
 	for _, name := range Phases {
@@ -215,6 +219,7 @@ func (r *Report) add(v *visit, e *Earlier) {
 		}
 	}
 	r.isPull = r.isPull || v.phases[control.PartPull] > 0
+	r.isAgentless = r.isAgentless || c.Agentless
 	r.isUnindexed = r.isUnindexed || v.awaitedWholeImage()
 	r.isLazy = r.isLazy || v.awaitedOnlyAPart()
 	r.waitedForData = r.waitedForData || v.waitedLongForData()

@@ -15,6 +15,9 @@ const SlowAbove = 1.18
 // slowLeast is by how many seconds a host has to be slower besides: below, it is noise.
 const slowLeast = 0.25
 
+// minFetched is the bytes of a probe or an index, which do not show the speed of an origin.
+const minFetched = 64 << 10
+
 // A Cause is why a host was slow.
 type Cause string
 
@@ -97,7 +100,7 @@ func slowHosts(r *Report, by route) []Slow {
 		}
 		s.Remedy = by.aboutNode(s.Cause, s.Host)
 		if s.Cause == CauseOrigin {
-			s.Remedy = slowSourceRemedy(originOf(r.Image))
+			s.Remedy = slowSourceRemedy(originOf(r.Image)) + "; if it is always this node, tell the administrator"
 		}
 		out = append(out, s)
 	}
@@ -217,8 +220,8 @@ func why(h Host, hosts map[string]Host, mid worked, more float64, source string)
 	onLink := lostOnLink(h, mid)
 	fetchesSlowly := mid.origins == 0 || w.origins <= lower*mid.origins || mid.origin == 0
 	mayBeLink := onLink >= enough*more || w.werePeersAsSlow() // a slow link slows the origin too
-	if s := w.origin - mid.origin; s > 0 && h.Bytes.Origin > 0 && fetchesSlowly && !mayBeLink {
-		list = append(list, found{CauseOrigin, s, fmt.Sprintf("waited %.1f s for %.1f MB from the %s (%s)", w.origin, float64(h.fetched())/1e6, source, mbs(w.origins))})
+	if s := w.origin - mid.origin; s > 0 && h.fetched() > minFetched && fetchesSlowly && !mayBeLink {
+		list = append(list, found{CauseOrigin, s, fmt.Sprintf("waited %.1f s for %.1f MB from the %s (%s), unless its own link or disk was slow", w.origin, float64(h.fetched())/1e6, source, mbs(w.origins))})
 	}
 	wasMeasured := w.request-mid.request < enough*more // an agent measures from the request's arrival
 	cpu := wasMeasured && w.busy >= busyHost && w.busy >= busyMore*mid.busy
@@ -283,7 +286,7 @@ func lostIn(h Host, all []Host) string {
 		}
 		return end - from, ok
 	}
-	most, where := 0.0, ""
+	most, where := 0.01, "" // less would be printed as 0
 	for _, p := range Phases {
 		mine, ok := took(h, p)
 		var others []float64

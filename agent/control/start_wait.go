@@ -54,6 +54,9 @@ const (
 	PartRetry      = "retry"      // see StartWait.Failure
 )
 
+// PartSetup is the time in which a command prepared its request for the image, as by opening its cache.
+const PartSetup = "setup"
+
 // PartMount is the time in which the agent, or the user's process, mounted the image.
 const PartMount = "mount"
 

@@ -206,6 +206,8 @@ func (b *Blob) WriteAt(p []byte, off int64) error {
 	if lo >= hi {
 		return nil
 	}
+	b.file.s.writing.Start()
+	defer b.file.s.writing.Stop()
 	inner := ztoc.Range{Start: lo * BlockSize, End: min(hi*BlockSize, b.file.ref.Size)}
 	for _, miss := range b.Missing(inner) {
 		for at := miss.Start; at < miss.End; at += writeChunk {

@@ -18,6 +18,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/muster-hpc/muster/internal/hostpath"
+	"github.com/muster-hpc/muster/internal/stopwatch"
 )
 
 // Errors that callers can test for with errors.Is.
@@ -75,6 +76,8 @@ type Store struct {
 	lock  dirLock       // one evictor or collector at a time, over all processes
 	usage usagePage     // mapped until the store is closed and has no handles
 	slots chan struct{} // semaphore that limits concurrent writes
+
+	writing stopwatch.Timeline
 
 	mapsWrites  bool         // see write.go
 	followsDisk bool         // no quota is configured, and the store is not in memory

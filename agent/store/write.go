@@ -5,6 +5,7 @@ import (
 	"io/fs"
 	"os"
 	"slices"
+	"time"
 
 	"golang.org/x/sys/unix"
 
@@ -39,6 +40,11 @@ func (f *file) write(p []byte, off int64) error {
 		}
 		return f.writeOnce(p, off)
 	})
+}
+
+// WritingBetween returns the part of a recent period in which this process was writing to a blob.
+func (s *Store) WritingBetween(from, until time.Time) time.Duration {
+	return s.writing.Between(from, until)
 }
 
 // SetOptional says whether the readers of some open blobs can do without caching them. They then leave the last space of a disk that is

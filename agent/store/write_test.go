@@ -7,6 +7,8 @@ import (
 	"syscall"
 	"testing"
 	"time"
+
+	"github.com/muster-hpc/muster/ztoc"
 )
 
 // BenchmarkWriteCost fills a new sparse file from one goroutine. Buffered writes to a file are serial, so their rate per core is
@@ -46,4 +48,24 @@ func cpuTime() time.Duration {
 	var u syscall.Rusage
 	_ = syscall.Getrusage(syscall.RUSAGE_SELF, &u) // cannot fail with these arguments
 	return time.Duration(u.Utime.Nano() + u.Stime.Nano())
+}
+
+func TestWritesAreTimed(t *testing.T) {
+	s, err := Open(t.TempDir(), Options{AllowNetwork: true, Quota: 1 << 30})
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer s.Close()
+	data, began := make([]byte, 4*BlockSize), time.Now()
+	b, err := s.Blob(ztoc.BlobRef{Digest: ztoc.DigestOf(data), Size: int64(len(data))})
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer b.Close()
+	if err := b.WriteAt(data, 0); err != nil {
+		t.Fatal(err)
+	}
+	if got := s.WritingBetween(began, time.Now()); got <= 0 || got > time.Since(began) {
+		t.Errorf("%v of writes in %v", got, time.Since(began))
+	}
 }

@@ -10,6 +10,7 @@ import (
 	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/internal/index/layerindex"
 	"github.com/muster-hpc/muster/agent/internal/swarm/cluster"
+	"github.com/muster-hpc/muster/agent/internal/swarm/progress"
 	"github.com/muster-hpc/muster/agent/internal/swarm/resolve"
 	"github.com/muster-hpc/muster/internal/hostpath"
 	"github.com/muster-hpc/muster/planner"
@@ -28,7 +29,7 @@ func (sw *Swarm) Lease(ctx context.Context, c control.Caller, q control.StageReq
 	}
 	request.Leased, request.OwnFiles, request.Condition, request.Wanted = true, true, q.Condition, q.Wanted
 	request.OwnCopy, request.ForCopy, request.IdleNodes = q.OwnCopy, q.ForCopy, idleNodesOf(q)
-	request.OwnCopyIsShared = q.OwnCopyIsShared
+	request.OwnCopyIsShared, request.Setup = q.OwnCopyIsShared, min(max(q.Setup, 0), progress.MaxWaited)
 	request.Resumed = q.Waited < 0 && len(q.Hosts) == 0 && sw.Resolver.HasStarted(request)
 	request.Outdated = sw.Resolver.ReplacedBy(request, q.LastUsed, q.LastUsedSince)
 	if q.Condition.CachedOnly {

@@ -15,7 +15,7 @@ func (j *Job) BeginWait(q resolve.Request) (end func()) {
 	if q.Waited < 0 || q.Announced || q.Delegation != "" || !delaysAJob(q) {
 		return func() {}
 	}
-	end = j.Progress.BeginWait(j.waiting, q.Step, q.Waited)
+	end = j.Progress.BeginWait(j.waiting, q.Step, q.Setup+q.Waited)
 	name := control.PartLaterStep
 	if len(q.Hosts) < len(j.Request().Hosts) {
 		name = control.PartSubsetStep
@@ -62,11 +62,12 @@ func (j *Job) addWaits(r *control.Record) {
 	if !j.traits().Member { // a member does not see the node's other waits
 		r.Share = j.Progress.Share(j.waiting)
 	}
-	// Before a lease, the caller has waited only for its own lookup of the tag.
+	// Before a lease, the caller has waited only for its setup and its own lookup of the tag.
 	if w := r.StartWait; j.Request().Leased && len(w.Spans) > 0 && w.Spans[0].Start < 0 {
-		lookup := control.Phase{Name: control.PartResolve, Start: w.Spans[0].Start}
+		setup := control.Phase{Name: control.PartSetup, Start: w.Spans[0].Start, End: min(w.Spans[0].Start+j.Request().Setup, 0)}
+		lookup := control.Phase{Name: control.PartResolve, Start: setup.End}
 		w.Spans[0].Start = 0
-		w.Spans, w.Resolving = append([]control.Phase{lookup}, w.Spans...), w.Resolving-lookup.Start
+		w.Spans, w.Resolving = append([]control.Phase{setup, lookup}, w.Spans...), w.Resolving-lookup.Start
 	}
 	s, q := &r.State, j.Request()
 	r.StartWait.IdleNodes, r.StartWait.CredentialHelper = q.IdleNodes, q.CredentialHelper
@@ -74,7 +75,7 @@ func (j *Job) addWaits(r *control.Record) {
 	if w := r.StartWait; q.ForCopy && s.Phase != control.PhaseFailed {
 		w.Fetching = j.Progress.RegistryBusy.Elapsed()
 		for i, span := range w.Spans {
-			if span.Name != control.PartResolve {
+			if span.Name != control.PartResolve && span.Name != control.PartSetup {
 				w.Spans[i].Name = control.PartPull
 			}
 		}

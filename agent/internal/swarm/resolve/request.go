@@ -50,6 +50,7 @@ type Request struct {
 	Step             string        `json:"-"`
 	Waited           time.Duration `json:"-"`
 	IdleNodes        int           `json:"-"`
+	Setup            time.Duration `json:"-"`
 	CredentialHelper time.Duration `json:"-"`
 	// Wanted, OwnCopy, OwnCopyIsShared and ForCopy are as in control.StageRequest.
 	OwnCopyIsShared bool        `json:"-"`

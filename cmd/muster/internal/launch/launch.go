@@ -31,6 +31,10 @@ type Launch struct {
 
 // Waited is the time that a task has lost before it asked for the image. Reports count it as part of the start.
 type Waited struct {
+	// Since is when the task began to need the image, if known. Setup is the time since then that the other fields do not cover.
+	Since time.Time     `json:",omitzero"`
+	Setup time.Duration `json:",omitempty"`
+
 	Lookup    time.Duration // for the registry
 	OtherTask time.Duration // for another task's download into Apptainer's cache
 	// FailedAgent is the time until the node's agent had failed without an answer.
@@ -45,7 +49,15 @@ type Waited struct {
 
 // Total returns the sum of the waits.
 func (w Waited) Total() time.Duration {
-	return w.Lookup + w.OtherTask + w.FailedAgent + w.OtherNodes + w.Copy
+	return w.Setup + w.Lookup + w.OtherTask + w.FailedAgent + w.OtherNodes + w.Copy
+}
+
+// Until returns w with the Setup that makes it last until some moment.
+func (w Waited) Until(end time.Time) Waited {
+	if !w.Since.IsZero() {
+		w.Setup = max(0, w.Setup+end.Sub(w.Since)-w.Total())
+	}
+	return w
 }
 
 // IsFirstNode reports whether this is the launch's first or only node. That node does the work that is needed once per launch.

@@ -133,12 +133,15 @@ func (p Opener) openWhole(ctx context.Context, name string, ref origin.Reference
 		return nil, nil, agentErr
 	}
 	recordsItself := leave == nil && p.Pulls && s.launch.Job != ""
-	if agentErr != nil && !isAnswer(agentErr) {
+	if isAnswer(agentErr) {
+		s.launch.Since = time.Time{} // the agent has recorded the time until now
+	} else if agentErr != nil {
 		s.launch.Waited, s.launch.FailedAgent = p.Waited, time.Since(began) // which includes the credential helper
 	}
 	record := newSoloRecord(s.launch, ref.String())
 	if recordsItself {
 		record.observe(&o, p.fromCaches)
+		record.endSetup()
 		record.draft("")
 	}
 	img, err := p.fromOwnSources(ctx, name, ref, o, false)
@@ -219,6 +222,7 @@ func (s *start) copyFromAgent(ctx context.Context, cachedOnly bool) (_ ztoc.Dige
 	}
 	if s.Pulls {
 		q.Job, q.Waited, q.CredentialHelper = s.launch.Job, s.launch.Lookup, credhelper.Elapsed()
+		q.Setup = s.launch.Until(time.Now()).Setup
 	}
 	room := o.Store.Room()
 	options := image.Options{Store: o.Store, Platform: o.Platform, Patience: o.Patience, Progress: o.Progress, Log: debugOnly(o.Log)}

@@ -2,15 +2,10 @@ package open
 
 import (
 	"cmp"
-	"context"
-	"sync"
 	"time"
 
 	"github.com/muster-hpc/muster/agent/control"
-	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
-	"github.com/muster-hpc/muster/cmd/muster/internal/lifecycle"
 	"github.com/muster-hpc/muster/cmd/muster/internal/open/jobswarm"
-	"github.com/muster-hpc/muster/internal/await"
 )
 
 // draft makes the checkpoint describe the attempt that begins now. For part, see endStart. s may be nil.
@@ -22,6 +17,7 @@ func (s *soloRecord) draft(part string) {
 	s.Checkpoint.Follow(s.Launch, func() []control.Record {
 		r := before
 		r.State.Phase, r.State.Ready, r.State.Took = control.PhaseWaiting, "", time.Since(r.Began)
+		r.Work.Write = s.writingInLast(r.State.Took)
 		last := cmp.Or(part, s.unfinishedPart(r.State.Took-earlier.aloneFrom))
 		var w control.StartWait
 		if part == control.PartResolve {
@@ -51,29 +47,5 @@ func (s *soloRecord) endCheckpoint(err error, goesOn bool) {
 func (s *soloRecord) leaveToAgent() {
 	if s != nil {
 		s.Checkpoint.Follow(s.Launch, nil)
-	}
-}
-
-// WatchWait keeps a provisional record of a task's wait before it opens an image, until stop is called. part names that wait.
-func (p Opener) WatchWait(name string, earlier launch.Waited, part string) (stop func()) {
-	ctx, cancel := context.WithCancel(context.Background())
-	began := time.Now()
-	var watching sync.WaitGroup
-	watching.Go(func() {
-		if await.Sleep(ctx, SlowStart) != nil {
-			return
-		}
-		s := p.recordOfWait(name, earlier, "waiting for "+part)
-		if s == nil {
-			return
-		}
-		s.record.Began, s.Checkpoint = began, jobswarm.StartCheckpoint(0, s.stepNodes)
-		s.draft(part)
-		<-ctx.Done()
-		s.Checkpoint.Stop()
-	})
-	return func() {
-		cancel()
-		lifecycle.WaitBriefly(watching.Wait)
 	}
 }

@@ -74,6 +74,13 @@ func (p Opener) Open(ctx context.Context, l *launch.Launch, name string, o image
 	if err != nil {
 		return nil, err
 	}
+	if p.Waited.Since.IsZero() {
+		p.Waited.Since = time.Now()
+	}
+	if l != nil && l.Since.IsZero() {
+		l = new(*l)
+		l.Since = p.Waited.Since
+	}
 	if n := p.Config.Cores; n > 0 {
 		runtime.GOMAXPROCS(n)
 	}
@@ -101,7 +108,9 @@ func (p Opener) Open(ctx context.Context, l *launch.Launch, name string, o image
 	}
 	img, leave, err := p.open(ctx, l, name, ref, o)
 	if err == nil && l != nil && ref.Digest == "" && !ref.IsLocal() {
-		img, leave, err = p.followStep(ctx, l, name, img, leave, o)
+		again := *l
+		again.Waited = launch.Waited{} // the first start has recorded that
+		img, leave, err = p.followStep(ctx, &again, name, img, leave, o)
 	}
 	if p.solo != nil {
 		if err != nil {
@@ -131,6 +140,7 @@ func (p Opener) open(ctx context.Context, l *launch.Launch, name string, ref ori
 	}
 	s := &start{Opener: p, launch: *l, name: name, ref: ref, options: o, lastUse: last}
 	s.gather()
+	p.solo.endSetup()
 	img, leave, err = s.open(ctx)
 	if err != nil {
 		if p.StagedOnly && ref.IsLocal() && ctx.Err() == nil && !sitepolicy.IsRefusal(err) { // the caller goes on with the file itself

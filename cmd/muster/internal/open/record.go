@@ -2,10 +2,8 @@ package open
 
 import (
 	"cmp"
-	"context"
 	"crypto/rand"
 	"errors"
-	"fmt"
 	"os"
 	"slices"
 	"strings"
@@ -20,7 +18,6 @@ import (
 	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
 	"github.com/muster-hpc/muster/cmd/muster/internal/lifecycle"
 	"github.com/muster-hpc/muster/cmd/muster/internal/open/jobswarm"
-	"github.com/muster-hpc/muster/internal/credhelper"
 	"github.com/muster-hpc/muster/internal/stopwatch"
 	"github.com/muster-hpc/muster/report"
 )
@@ -46,7 +43,9 @@ type soloRecord struct {
 	fetching stopwatch.Stopwatch // runs while a request for layer data is in progress
 	silence  originSilence
 
-	stepNodes int
+	stepNodes  int
+	cache      *store.Store // set by observe; may be nil
+	readWrites atomic.Int64 // nanoseconds of writes while reads waited
 
 	sharingAttempts
 	wentDirect   bool // the node has turned to the image's origin
@@ -78,109 +77,6 @@ func (p Opener) record(s *soloRecord, l launch.Launch, img *image.Image, direct 
 	}
 }
 
-// ErrUsedCache is the outcome of a wait for an unavailable registry, after which a cached version starts.
-var ErrUsedCache = errors.New("the cached version was used")
-
-// RecordWaited records the waits of a task that goes on without opening the image.
-func (p Opener) RecordWaited(name string, waited launch.Waited, outcome error) {
-	if !isNoticeable(waited, 0) {
-		return
-	}
-	record := p.recordOfWait(name, waited, "waited")
-	if record == nil {
-		return
-	}
-	agentErr := p.recordAtAgent(record, outcome)
-	switch {
-	case agentErr == nil:
-	case origin.Unavailable(outcome):
-		record.failed(outcome)
-	default:
-		record.record.State.Offline = errors.Is(outcome, ErrUsedCache)
-		record.endStart(control.StartWait{}, "")
-	}
-}
-
-// recordOfWait returns the record for the waits of a task that has not opened the image. It is nil outside a job, and if another task
-// of a parallel launch has just begun such a record on this node.
-func (p Opener) recordOfWait(name string, waited launch.Waited, kind string) *soloRecord {
-	ref, err := parse(name)
-	l := launch.Current()
-	if err != nil || l.Job == "" {
-		return nil
-	}
-	l.Waited = waited
-	record := newSoloRecord(l, ref.String())
-	record.record.WaitOnly = true
-	if !launch.IsParallel() {
-		return record
-	}
-	isFirst := p.joinStage(record, l, kind, time.Now().Truncate(SlowStart))
-	if !isFirst || len(l.Nodes) == 0 {
-		return nil
-	}
-	return record
-}
-
-// recordAtAgent gives the waits of RecordWaited to the node's agent, where reports of a period find them.
-func (p Opener) recordAtAgent(s *soloRecord, outcome error) error {
-	if !p.UsesAgent() {
-		return control.ErrNoAgent
-	}
-	client, err := control.Dial(p.Config.Agent.Socket)
-	if err != nil {
-		return err
-	}
-	defer client.Close()
-	r, l := s.record, s.Launch
-	q := control.OwnWaitRequest{OtherTask: l.OtherTask, Copy: l.Copy, Offline: errors.Is(outcome, ErrUsedCache), Stage: control.StageRequest{
-		Job: r.Job, Image: r.Image, Step: r.Step, Revision: store.Key(r.ID), Waited: l.Lookup, CredentialHelper: credhelper.Elapsed(),
-		IdleNodes: launch.Environment(os.Environ()).IdleNodes(),
-	}}
-	if len(r.Hosts) > 1 {
-		q.Stage.Hosts = r.Hosts
-	}
-	if origin.Unavailable(outcome) {
-		q.Unreachable = outcome.Error()
-	}
-	ctx, cancel := context.WithTimeout(context.Background(), lifecycle.MaxDelay)
-	defer cancel()
-	return client.OwnWait(ctx, q)
-}
-
-// joinStage makes a record part of one stage for all nodes of a step, unless this node already has a record of that kind and time in it.
-func (p Opener) joinStage(s *soloRecord, l launch.Launch, kind string, when time.Time) (isFirst bool) {
-	id := l.Job + "/" + store.Key(fmt.Sprintln(kind, l.Step, s.record.Image))[:16]
-	isFirst = p.claimOnNode(fmt.Sprintln(id, when.Unix()))
-	if isFirst {
-		s.Launch, s.record.ID, s.record.Hosts, s.record.WaitOnly = l, id, l.Nodes, true
-	}
-	return isFirst
-}
-
-// claimOnNode reports whether this task is the first on its node to claim a subject.
-func (p Opener) claimOnNode(subject string) bool {
-	cache, err := p.Config.OpenStore()
-	if err != nil {
-		return false
-	}
-	defer cache.Close()
-	return countStart(cache, subject) == 0
-}
-
-// RecordFallback adds a sentence to the report of a job that goes on without opening the image.
-func RecordFallback(name, sentence string) {
-	l := launch.Current()
-	if ref, err := parse(name); err == nil { // muster does not know all of Apptainer's transports
-		name = ref.String()
-	}
-	if l.Job != "" {
-		record := newSoloRecord(l, name)
-		record.record.State.Fallback = sentence
-		record.endStart(control.StartWait{}, "")
-	}
-}
-
 func newSoloRecord(l launch.Launch, name string) *soloRecord {
 	host, _ := os.Hostname() // Ignore the error: the host name is optional in a report.
 	host, _, _ = strings.Cut(host, ".")
@@ -198,7 +94,11 @@ func newSoloRecord(l launch.Launch, name string) *soloRecord {
 func (s *soloRecord) observe(o *image.Options, fromCaches *atomic.Int64) {
 	notifyCaller := o.OnFetch
 	s.FromCaches, s.Checkpoint = fromCaches, jobswarm.StartCheckpoint(SlowStart-s.Launch.Waited.Total(), s.stepNodes)
-	o.OnReadWait = s.ReadWait
+	s.cache = o.Store
+	o.OnReadWait = func(added time.Duration) {
+		s.readWrites.Add(int64(s.writingInLast(added)))
+		s.ReadWait(added)
+	}
 	o.OnFetch = func(e fetch.Event) {
 		switch e.Kind {
 		case fetch.Started:
@@ -210,6 +110,22 @@ func (s *soloRecord) observe(o *image.Options, fromCaches *atomic.Int64) {
 		if notifyCaller != nil {
 			notifyCaller(e)
 		}
+	}
+}
+
+func (s *soloRecord) writingInLast(d time.Duration) time.Duration {
+	if s.cache == nil {
+		return 0
+	}
+	return s.cache.WritingBetween(time.Now().Add(-d), time.Now())
+}
+
+// endSetup makes the record begin now, unless it describes an earlier attempt. s may be nil.
+func (s *soloRecord) endSetup() {
+	if s != nil && !s.Launch.Since.IsZero() {
+		s.record.Began = time.Now()
+		s.Launch.Waited = s.Launch.Until(s.record.Began)
+		s.Launch.Since = time.Time{}
 	}
 }
 
@@ -267,6 +183,7 @@ func (s *soloRecord) waitAfter(earlier sharingAttempts, w control.StartWait, par
 // endStart completes the record. part names the last span; if it is empty, reports divide that span into the phases of a start.
 func (s *soloRecord) endStart(w control.StartWait, part string) {
 	s.record.StartWait = s.waitAfter(s.sharingAttempts, w, part, s.record.State.Took)
+	s.record.Work.Write = s.writingInLast(s.record.State.Took)
 	s.saveIfNoticeable()
 }
 
@@ -350,7 +267,7 @@ func (s *soloRecord) current(readWait time.Duration) []control.Record {
 	}
 	r, fetched := s.record, s.image.Fetched()
 	r.State.Bytes = control.Sources{Origin: fetched.OriginBytes, OriginRequests: fetched.OriginRequests}
-	r.Waits = control.Waits{Reads: readWait, Origin: readWait}
+	r.Waits = control.Waits{Reads: readWait, Origin: readWait, Work: control.Work{Write: time.Duration(s.readWrites.Load())}}
 	w := *r.StartWait
 	r.StartWait, w.Downtime = &w, min(s.silence.Elapsed(), w.Downtime+readWait)
 	return []control.Record{r}

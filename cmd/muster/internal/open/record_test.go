@@ -206,3 +206,24 @@ func TestWaitBeforeOpeningHasAProvisionalRecord(t *testing.T) {
 		}
 	})
 }
+
+// After a lookup of 1 s, opening the cache takes 6 s. The start then fails at once.
+func TestSetupCountsAndIsNotBlamedOnTheRegistry(t *testing.T) {
+	t.Setenv("HOME", t.TempDir())
+	t.Setenv("XDG_STATE_HOME", t.TempDir())
+	synctest.Test(t, func(t *testing.T) {
+		l := launch.Launch{Job: "slurm-7", Self: "n1", Waited: launch.Waited{Since: time.Now(), Lookup: time.Second}}
+		time.Sleep(4 * time.Second)
+		s := newSoloRecord(l, "127.0.0.1:1/app:1")
+		time.Sleep(3 * time.Second)
+		s.endSetup()
+		s.failed(origin.ErrNotFound)
+		var r *report.Report
+		err := jobswarm.History{}.Records(t.Context(), control.RecordsRequest{Job: l.Job}, func(e control.RecordsEvent) {
+			r, _ = report.Of(e.Stages[0], e.Hosts, 0)
+		})
+		if err != nil || r.Waiting != 7 || len(r.Delays) != 1 || r.Delays[0].Kind != report.CauseUnknown || r.Delays[0].Seconds != 6 {
+			t.Errorf("%+v, %v", r, err)
+		}
+	})
+}

@@ -212,6 +212,7 @@ func (s *start) fromAgent(ctx context.Context, way route) (*image.Image, func(),
 		return nil, nil, err
 	}
 	q.Waited, q.CredentialHelper, q.Wanted = s.launch.Lookup, credhelper.Elapsed(), s.Wanted
+	q.Setup = s.launch.Until(time.Now()).Setup
 	if way == agentWithStep {
 		q.Hosts, q.Revision = s.launch.Nodes, revisionOf(s.launch, s.ref, o.Platform, s.version)
 	}

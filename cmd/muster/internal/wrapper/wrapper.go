@@ -81,6 +81,7 @@ func wrap(link string, args []string, version string) int {
 	var whyUnchanged error
 	if os.Getenv(SwitchVariable) != "off" {
 		args = c.withSharedDirs(context.Background(), args)
+		c.waited.Since = time.Now()
 		err := c.accelerate(context.Background(), args)
 		c.recordWaited(err)
 		if errors.Is(err, errPulled) {

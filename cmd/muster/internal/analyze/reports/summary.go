@@ -154,6 +154,9 @@ func summarize(all []*report.Report, everyReport bool) (summaries []summary) {
 			median := (members[(len(members)-1)/2].longestWait() + members[len(members)/2].longestWait()) / 2
 			s.Total = fmt.Sprintf("Job %s waited %s in %d members, of which %d failed to get the image. The median member waited %s.",
 				jobOf(g[0]), g.waiting(), len(members), len(failed), units.ExactSeconds(median))
+			if slices.ContainsFunc(g, (*report.Report).IsAgentless) {
+				s.Total += " Without agents, members that started or failed quickly on one node have no record, and are left out."
+			}
 			for _, m := range members[:min(len(members), shownMembers)] {
 				s.Slowest = append(s.Slowest, m.describeMember())
 			}

@@ -83,6 +83,7 @@ func beginEarlier(r control.Record, waited launch.Waited) control.Record {
 		add := func(part string, took time.Duration) {
 			earlier, end = append(earlier, control.Phase{Name: part, Start: end, End: end + took}), end+took
 		}
+		add(control.PartSetup, waited.Setup)
 		add(control.PartResolve, waited.Lookup)
 		add(control.PartOtherTask, waited.OtherTask)
 		add(control.PartRetry, waited.FailedAgent)

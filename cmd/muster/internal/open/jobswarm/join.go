@@ -93,6 +93,11 @@ func Join(ctx context.Context, j Options, q control.StageRequest, o image.Option
 	ref, _ := origin.ParseReference(q.Image)
 	self := registration{Node: r.self, Port: port, Fabric: fabric, HasLayers: hasAll, HasPart: hasPart}
 	began := time.Now()
+	if j.Own == nil {
+		l.Waited = l.Until(began)
+	} else {
+		l.Waited = l.Until(j.Own.began)
+	}
 	j.follow(l, func() []control.Record { return []control.Record{j.rendezvousRecord(q, began)} })
 	members, err := j.register(ctx, r, self)
 	if err != nil {
