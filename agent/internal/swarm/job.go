@@ -38,6 +38,7 @@ type Job struct {
 	finished   chan struct{}         // closed when run has returned
 	release    func()                // closes Session and indexes, once
 	ending     await.Mutex           // held while the consumer releases the image
+	setup      atomic.Int64          // the first resolve.Request.Setup of this node; the job's request may be a peer's
 	wasLeft    atomic.Bool           // the holder of its lease has gone
 	ranOwnCopy atomic.Bool           // see serveOwnCopy
 	stalled    atomic.Pointer[error] // see Stalled

@@ -15,6 +15,7 @@ func (j *Job) BeginWait(q resolve.Request) (end func()) {
 	if q.Waited < 0 || q.Announced || q.Delegation != "" || !delaysAJob(q) {
 		return func() {}
 	}
+	j.setup.CompareAndSwap(0, int64(q.Setup))
 	end = j.Progress.BeginWait(j.waiting, q.Step, q.Setup+q.Waited)
 	name := control.PartLaterStep
 	if len(q.Hosts) < len(j.Request().Hosts) {
@@ -64,7 +65,7 @@ func (j *Job) addWaits(r *control.Record) {
 	}
 	// Before a lease, the caller has waited only for its setup and its own lookup of the tag.
 	if w := r.StartWait; j.Request().Leased && len(w.Spans) > 0 && w.Spans[0].Start < 0 {
-		setup := control.Phase{Name: control.PartSetup, Start: w.Spans[0].Start, End: min(w.Spans[0].Start+j.Request().Setup, 0)}
+		setup := control.Phase{Name: control.PartSetup, Start: w.Spans[0].Start, End: min(w.Spans[0].Start+time.Duration(j.setup.Load()), 0)}
 		lookup := control.Phase{Name: control.PartResolve, Start: setup.End}
 		w.Spans[0].Start = 0
 		w.Spans, w.Resolving = append([]control.Phase{setup, lookup}, w.Spans...), w.Resolving-lookup.Start

@@ -103,7 +103,7 @@ func (p Opener) Open(ctx context.Context, l *launch.Launch, name string, o image
 		p.solo = newSoloRecord(*l, ref.String())
 		p.solo.observe(&o, p.fromCaches)
 		if len(l.Nodes) > 0 && !p.shares(o) {
-			p.joinStage(p.solo, *l, "unshared", time.Time{})
+			p.joinStage(p.solo, *l, "unshared")
 		}
 	}
 	img, leave, err := p.open(ctx, l, name, ref, o)

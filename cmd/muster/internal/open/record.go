@@ -267,6 +267,7 @@ func (s *soloRecord) current(readWait time.Duration) []control.Record {
 	}
 	r, fetched := s.record, s.image.Fetched()
 	r.State.Bytes = control.Sources{Origin: fetched.OriginBytes, OriginRequests: fetched.OriginRequests}
+	r.Work.Written = fetched.OriginBytes
 	r.Waits = control.Waits{Reads: readWait, Origin: readWait, Work: control.Work{Write: time.Duration(s.readWrites.Load())}}
 	w := *r.StartWait
 	r.StartWait, w.Downtime = &w, min(s.silence.Elapsed(), w.Downtime+readWait)

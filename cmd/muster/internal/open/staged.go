@@ -158,9 +158,14 @@ func (s *start) open(ctx context.Context) (img *image.Image, leave func(), err e
 		}
 		return img, nil, s.causeOf(err, s.agentErr)
 	case way == agentAlone || way == agentWithStep:
-		began := time.Now()
+		began, lookup := time.Now(), s.launch.Lookup
 		img, leave, err = s.fromAgent(ctx, way)
 		s.agent, s.agentErr, s.agentWait = false, err, time.Since(began)
+		if isAnswer(err) {
+			s.launch.Since = time.Time{} // the agent has recorded the time until now
+		} else {
+			s.launch.FailedAgent += s.agentWait - (s.launch.Lookup - lookup)
+		}
 		// The nodes with a working agent have not waited for a later start.
 		s.parallel = way == agentWithStep && !s.isOtherFile(err)
 	default:

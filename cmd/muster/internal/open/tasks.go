@@ -33,11 +33,6 @@ func (s *start) fromTasks(ctx context.Context, way route) (*image.Image, func(),
 		q.OwnCopy = s.wrappersCopy()
 	}
 	l := s.launch
-	if isAnswer(s.agentErr) {
-		l.Since = time.Time{} // the agent has recorded the time until now
-	} else {
-		l.FailedAgent = s.agentWait
-	}
 	if s.earlierStarts > 0 {
 		l.Step = fmt.Sprint(l.Step, " start ", s.earlierStarts+1)
 	}

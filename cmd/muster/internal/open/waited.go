@@ -55,10 +55,13 @@ func (p Opener) recordOfWait(name string, waited launch.Waited, kind string) *so
 	if !launch.IsParallel() {
 		return record
 	}
-	isFirst := p.joinStage(record, l, kind, time.Now().Truncate(SlowStart))
-	if !isFirst || len(l.Nodes) == 0 {
+	// A node's later waits form a stage only with those that other nodes have at about the same time.
+	ofNow := fmt.Sprint(kind, " at ", time.Now().Truncate(SlowStart).Unix())
+	isFirstNow := p.joinStage(record, l, ofNow)
+	if !isFirstNow || len(l.Nodes) == 0 {
 		return nil
 	}
+	p.joinStage(record, l, kind)
 	return record
 }
 
@@ -88,10 +91,10 @@ func (p Opener) recordAtAgent(s *soloRecord, outcome error) error {
 	return client.OwnWait(ctx, q)
 }
 
-// joinStage makes a record part of one stage for all nodes of a step, unless this node already has a record of that kind and time in it.
-func (p Opener) joinStage(s *soloRecord, l launch.Launch, kind string, when time.Time) (isFirst bool) {
+// joinStage makes a record part of one stage for all nodes of a step, unless this node already has a record of that kind in it.
+func (p Opener) joinStage(s *soloRecord, l launch.Launch, kind string) (isFirst bool) {
 	id := l.Job + "/" + store.Key(fmt.Sprintln(kind, l.Step, s.record.Image))[:16]
-	isFirst = p.claimOnNode(fmt.Sprintln(id, when.Unix()))
+	isFirst = p.claimOnNode(fmt.Sprintln(id, os.Getenv("SLURM_RESTART_COUNT")))
 	if isFirst {
 		s.Launch, s.record.ID, s.record.Hosts, s.record.WaitOnly = l, id, l.Nodes, true
 	}

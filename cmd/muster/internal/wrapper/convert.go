@@ -213,6 +213,7 @@ func Convert(ctx context.Context, opener open.Opener, argument string, notes io.
 	if errors.Is(err, errNoRoomForLayers) {
 		opener.Config.UsePrivateStore(v.Output + ".layers")
 		defer os.RemoveAll(opener.Config.Store.Dir)
+		opener.Waited = launch.Waited{} // the first attempt has recorded that
 		err = v.write(ctx, opener, notes)
 	}
 	if v.Background {

@@ -57,8 +57,8 @@ func (o *OwnStart) addTo(r control.Record) control.Record {
 		return r
 	}
 	w := *r.StartWait
-	earlier := []control.Phase{{Name: control.PartResolve, End: o.took}, {Name: control.PartRendezvous, Start: min(o.took, met), End: met}}
-	w.Spans, w.Reads, w.Resolving = append(earlier, shift(w.Spans, met)...), shift(w.Reads, met), max(w.Resolving, o.took)
+	earlier := []control.Phase{{Name: control.PartRetry, End: o.took}, {Name: control.PartRendezvous, Start: min(o.took, met), End: met}}
+	w.Spans, w.Reads = append(earlier, shift(w.Spans, met)...), shift(w.Reads, met)
 	r.StartWait = &w
 	return r
 }
