@@ -33,7 +33,7 @@ require (
 	github.com/spf13/viper v1.21.0
 	github.com/sylabs/sif/v2 v2.24.2
 	github.com/ulikunitz/xz v0.5.18
-	github.com/vbatts/tar-split v0.12.5
+	github.com/vbatts/tar-split v0.13.0
 	go.etcd.io/bbolt v1.5.1
 	go.yaml.in/yaml/v3 v3.0.6
 	golang.org/x/exp v0.0.0-20261211212107-2c960c75c82f
