@@ -6,6 +6,7 @@ import (
 	"maps"
 	"slices"
 	"strings"
+	"time"
 
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/jobhooks/hostlist"
@@ -107,7 +108,22 @@ func (e explainer) lastAtOrigin() string {
 
 // outage continues a sentence about the image's origin with the time in which it sent no data, or is "".
 func (e explainer) outage() string {
-	downtime := func(v *visit) float64 { return measured(v.Record).Downtime.Seconds() }
+	// A command may have waited for another on its node, whose data kept coming.
+	ofNode := map[string]time.Duration{}
+	for _, v := range e.witnesses() {
+		own, hasFetched := measured(v.Record).Downtime, v.Agentless && v.State.Bytes.Origin > 0
+		least, isKnown := ofNode[v.State.Host]
+		isLeast := !isKnown || own < least
+		if hasFetched && isLeast {
+			ofNode[v.State.Host] = own
+		}
+	}
+	downtime := func(v *visit) float64 {
+		if least, ok := ofNode[v.State.Host]; ok {
+			return least.Seconds()
+		}
+		return measured(v.Record).Downtime.Seconds()
+	}
 	down := e.most(downtime)
 	if down < slowStart {
 		return ""

@@ -243,3 +243,27 @@ func TestMissingIndexExplainsOnlyItsOwnWork(t *testing.T) {
 		}
 	}
 }
+
+// Two commands on one node read an image. One of them gets nothing for 5 s, while the other downloads.
+func TestWaitForAnotherCommandIsNoOutage(t *testing.T) {
+	for otherDown, isOutage := range map[time.Duration]bool{0: false, 5 * second: true} {
+		var stages []control.Record
+		for id, down := range map[string]time.Duration{"a": 5 * second, "b": otherDown} {
+			stages = append(stages, control.Record{
+				ID: id, Job: "slurm-1", Image: "localhost/app:1", Hosts: []string{"n1"}, Agentless: true, Asked: control.Mounted, Began: began,
+				State:     control.HostState{Host: "n1", Phase: control.PhaseDone, Took: second, Bytes: control.Sources{Origin: 20e6}},
+				StartWait: &control.StartWait{Spans: []control.Phase{{End: second}}, Downtime: down},
+				Waits:     control.Waits{Reads: 10 * second, Origin: 10 * second},
+			})
+		}
+		all, err := report.OfJob(stages, []control.HostRecords{{Host: "n1", Records: stages}}, 0)
+		if err != nil || len(all) != 2 {
+			t.Fatal(all, err)
+		}
+		for _, r := range all {
+			if strings.Contains(r.Delays[0].Cause, "data stopped") != isOutage {
+				t.Errorf("the other command got nothing for %v: %+v", otherDown, r.Delays)
+			}
+		}
+	}
+}
