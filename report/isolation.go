@@ -30,6 +30,7 @@ func (e explainer) blameIsolation(delays []Delay) {
 	}
 	// Nodes that have shared one copy would have waited as long for it without the isolation.
 	sharedOneCopy := !hasNoPeerData(e.r.Bytes) && e.r.Bytes.Peer > 0 && float64(e.r.Bytes.Origin) < (1+noticeable)*float64(e.r.Size)
+	isOnlyOneLeft := len(e.run) == 1 && e.silentPeer(isolated) != "" // so it has taken the only copy
 	for i, s := range e.r.Slow {
 		mayHaveWaitedInVain := slices.Contains([]Cause{CauseUnknown, CauseOrigin, CauseParent}, s.Cause)
 		if mayHaveWaitedInVain && delayedTheJob {
@@ -39,11 +40,11 @@ func (e explainer) blameIsolation(delays []Delay) {
 	for i, d := range delays {
 		movesData := d.Phase == phaseRead || d.Phase == phaseDownload || d.Phase == phaseIndex
 		asksPeers := movesData || slices.Contains([]string{phaseResolve, phaseChecks, control.PartRendezvous}, d.Phase)
-		tookOwnCopy := movesData && d.Kind == CauseOrigin && e.r.Bytes.Peer == 0
+		tookOwnCopy := movesData && d.Kind == CauseOrigin && e.r.Bytes.Peer == 0 && !isOnlyOneLeft
 		waitedInVain := asksPeers && d.Kind == CauseUnknown
 		remedy := seeNote
 		switch {
-		case d.Kind == causeNoIndex && delayedTheJob && !sharedOneCopy:
+		case d.Kind == causeNoIndex && delayedTheJob && !sharedOneCopy && !isOnlyOneLeft:
 			d.Cause, remedy = isolation+", and "+d.Cause, remedy+"; for the index, "+d.Remedy
 		case tookOwnCopy:
 			d.Cause = isolation + ", and " + d.Cause

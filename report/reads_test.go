@@ -260,3 +260,17 @@ func TestAnOutageIsNotAttributedToOneOfItsWitnesses(t *testing.T) {
 		t.Errorf("%+v, %v", r.Delays, err)
 	}
 }
+
+// The only other node is down, so this one downloads one copy, as the two would have done together.
+func TestDeadPeerIsNoCauseOfTheOnlyDownload(t *testing.T) {
+	stage, hosts := stageOf(2)
+	stage.Asked, hosts[1].Records = control.Mounted, nil
+	c := &hosts[0].Records[0]
+	c.State.Phases = []control.Phase{{Name: control.PointResolved, End: second / 10}, {Name: control.PointIndexed, End: 10 * second}}
+	c.StartWait = &control.StartWait{Spans: []control.Phase{{End: 10 * second}}, Unindexed: stage.Image}
+	c.State.Bytes, c.State.Fallback = control.Sources{Origin: c.State.Total}, firewall.BetweenTasks("node0000", "node0001")
+	r, err := report.Of(stage, hosts, 0)
+	if err != nil || !strings.HasPrefix(r.Delays[0].Cause, "the image has no usable layer index") || !strings.Contains(r.Notes[0], "node0001") {
+		t.Errorf("%v, %+v", err, r)
+	}
+}

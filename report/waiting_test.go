@@ -369,3 +369,21 @@ func TestShortStartIsMarkedLazy(t *testing.T) {
 		t.Error(run)
 	}
 }
+
+// The second node's agent is down, which requeues the job. In the next run, that node asks first, and then waits 8 s for the other.
+func TestRunAfterARequeueThatANodeHasMissed(t *testing.T) {
+	stage, hosts := stageOf(2)
+	first := hosts[0].Records[0]
+	first.Began, first.State.Took = began.Add(-60*second), 4*second
+	first.StartWait = &control.StartWait{Spans: []control.Phase{{End: 4 * second}}, Released: 20 * second}
+	for i, took := range []time.Duration{10 * second, 2 * second} {
+		c := &hosts[i].Records[0]
+		c.Began, c.State.Took = began.Add(-time.Duration(i)*time.Millisecond), took
+		c.StartWait = &control.StartWait{Spans: []control.Phase{{End: took}}}
+	}
+	hosts[0].Records = append(hosts[0].Records, first)
+	r, err := report.Of(stage, hosts, 0)
+	if err != nil || r.EarlierRuns != 4 || r.Idle < 7.99 || r.Idle > 8.01 {
+		t.Errorf("%+v, %v", r, err)
+	}
+}
