@@ -55,7 +55,7 @@ func (u timeUnit) format(t report.Totals) string {
 func conclusion(p *report.Period) []string {
 	lines := []string{
 		fmt.Sprintf("Jobs waited %s for images since %s.", waiting(p.Totals), p.Since.Format(periodLayout)),
-		fmt.Sprintf("%s in the records of %s, %d failed. Registries sent %s; sharing between nodes saved %s.", units.Count(p.Stages, "stage"),
+		fmt.Sprintf("%s on %s, %d failed. Registries sent %s; sharing between nodes saved %s.", units.Count(p.Stages, "stage"),
 			units.Count(p.Hosts, "node"), p.Failed, units.Bytes(p.RegistryBytes), units.Bytes(p.SavedBytes)),
 	}
 	if p.FileBytes+p.SavedFileBytes > 0 {
