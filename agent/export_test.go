@@ -103,7 +103,7 @@ func (a *Agent) Fault() *control.Error { return a.fault() }
 func (a *Agent) HasJob(id string) bool { return a.swarm.Job(id) != nil }
 
 // DelayWrites calls delay before each write of blob data. Call it before the first job.
-func (a *Agent) DelayWrites(delay func(bytes int)) { seam.Set(a.swarm.Cache, delay) }
+func (a *Agent) DelayWrites(delay func(bytes int)) { seam.Set(a.swarm.Cache.Store, delay) }
 
 // Metric returns the value of a metric without labels, or -1.
 func (a *Agent) Metric(name string) float64 {

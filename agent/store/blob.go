@@ -10,6 +10,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/muster-hpc/muster/internal/seam"
 	"github.com/muster-hpc/muster/ztoc"
 )
 
@@ -66,6 +67,8 @@ func (s *Store) Blob(ref ztoc.BlobRef) (*Blob, error) {
 	}
 	f := s.open[name]
 	if f == nil {
+		s.writing.Start()
+		defer s.writing.Stop()
 		var err error
 		if f, err = s.openFile(name, ref, true); err != nil {
 			return nil, fmt.Errorf("cache %s: blob %s: %w", s.dir, ref.Digest, err)
@@ -208,6 +211,9 @@ func (b *Blob) WriteAt(p []byte, off int64) error {
 	}
 	b.file.s.writing.Start()
 	defer b.file.s.writing.Stop()
+	if delay := seam.Get(b.file.s); delay != nil {
+		delay(len(p))
+	}
 	inner := ztoc.Range{Start: lo * BlockSize, End: min(hi*BlockSize, b.file.ref.Size)}
 	for _, miss := range b.Missing(inner) {
 		for at := miss.Start; at < miss.End; at += writeChunk {

@@ -15,6 +15,8 @@ const probeSize = 1 << 20
 // Repair recreates the store's directories and control files where they were deleted or damaged since Open. A process
 // that keeps a store open for long calls it before new work. It takes a few system calls if nothing is wrong.
 func (s *Store) Repair() error {
+	s.writing.Start() // it is the first call of a job that a stalled disk blocks
+	defer s.writing.Stop()
 	s.layoutMu.Lock()
 	defer s.layoutMu.Unlock()
 	if s.host == nil {

@@ -18,6 +18,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/muster-hpc/muster/internal/hostpath"
+	"github.com/muster-hpc/muster/internal/seam"
 	"github.com/muster-hpc/muster/internal/stopwatch"
 )
 
@@ -64,6 +65,9 @@ type Options struct {
 	fs   *FS     // overrides the file system probe in tests
 }
 
+// writeDelay holds a test's delay for each write, which simulates a slow disk.
+type writeDelay = seam.Slot[func(bytes int)]
+
 // A Store is an open store. Its methods may be called at the same time from several goroutines, and from
 // several processes that have the same directory open.
 type Store struct {
@@ -78,6 +82,8 @@ type Store struct {
 	slots chan struct{} // semaphore that limits concurrent writes
 
 	writing stopwatch.Timeline
+	//lint:ignore U1000 package seam uses it through a promoted method
+	writeDelay
 
 	mapsWrites  bool         // see write.go
 	followsDisk bool         // no quota is configured, and the store is not in memory

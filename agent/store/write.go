@@ -42,7 +42,10 @@ func (f *file) write(p []byte, off int64) error {
 	})
 }
 
-// WritingBetween returns the part of a recent period in which this process was writing to a blob.
+// Writing returns the time in which this process has been opening or writing at least one blob, or repairing the store.
+func (s *Store) Writing() time.Duration { return s.writing.Elapsed() }
+
+// WritingBetween returns the part of Writing that lies in a recent period.
 func (s *Store) WritingBetween(from, until time.Time) time.Duration {
 	return s.writing.Between(from, until)
 }

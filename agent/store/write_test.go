@@ -4,10 +4,13 @@ import (
 	"errors"
 	"os"
 	"path/filepath"
+	"sync"
 	"syscall"
 	"testing"
+	"testing/synctest"
 	"time"
 
+	"github.com/muster-hpc/muster/internal/seam"
 	"github.com/muster-hpc/muster/ztoc"
 )
 
@@ -51,21 +54,37 @@ func cpuTime() time.Duration {
 }
 
 func TestWritesAreTimed(t *testing.T) {
-	s, err := Open(t.TempDir(), Options{AllowNetwork: true, Quota: 1 << 30})
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer s.Close()
-	data, began := make([]byte, 4*BlockSize), time.Now()
-	b, err := s.Blob(ztoc.BlobRef{Digest: ztoc.DigestOf(data), Size: int64(len(data))})
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer b.Close()
-	if err := b.WriteAt(data, 0); err != nil {
-		t.Fatal(err)
-	}
-	if got := s.WritingBetween(began, time.Now()); got <= 0 || got > time.Since(began) {
-		t.Errorf("%v of writes in %v", got, time.Since(began))
-	}
+	synctest.Test(t, func(t *testing.T) {
+		s, err := Open(t.TempDir(), Options{AllowNetwork: true, Quota: 1 << 30})
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer s.Close()
+		seam.Set(s, func(int) { time.Sleep(3 * time.Second) })
+		data := make([]byte, 4*BlockSize)
+		b, err := s.Blob(ztoc.BlobRef{Digest: ztoc.DigestOf(data), Size: int64(len(data))})
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer b.Close()
+		time.Sleep(time.Minute)
+		began := time.Now()
+		var writers sync.WaitGroup
+		for i := range int64(2) { // from 0 to 3 s, and from 1 to 4 s
+			writers.Go(func() {
+				time.Sleep(time.Duration(i) * time.Second)
+				if err := b.WriteAt(data[:2*BlockSize], i*2*BlockSize); err != nil {
+					t.Error(err)
+				}
+			})
+		}
+		writers.Wait()
+		time.Sleep(time.Minute)
+		if got := s.Writing(); got != 4*time.Second {
+			t.Errorf("%v of writes, want 4s", got)
+		}
+		if got := s.WritingBetween(began.Add(2*time.Second), time.Now()); got != 2*time.Second {
+			t.Errorf("%v of writes after the first 2s, want 2s", got)
+		}
+	})
 }

@@ -46,7 +46,7 @@ func (s *space) prepare() error {
 		sw.Owner.RemoveOldestIdle()
 	}
 	s.reclaimWhileFull()
-	return sw.Cache.Repair()
+	return sw.o.Store.Repair()
 }
 
 // yielding lists the jobs whose end may make room for this one.

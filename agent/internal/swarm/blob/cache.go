@@ -15,8 +15,6 @@ import (
 	"github.com/muster-hpc/muster/agent/fetch"
 	"github.com/muster-hpc/muster/agent/internal/memo"
 	"github.com/muster-hpc/muster/agent/store"
-	"github.com/muster-hpc/muster/internal/seam"
-	"github.com/muster-hpc/muster/internal/stopwatch"
 	"github.com/muster-hpc/muster/ztoc"
 )
 
@@ -26,10 +24,8 @@ const verifiedTTL = 24 * time.Hour
 
 // A Cache tracks the open blobs of a store.
 type Cache struct {
-	Store                      *store.Store
-	seam.Slot[func(bytes int)] // a test's delay for each write, which simulates a slow disk
+	Store *store.Store
 
-	writing  stopwatch.Timeline
 	written  atomic.Int64
 	verified memo.Map[ztoc.BlobRef, bool]
 
@@ -53,8 +49,6 @@ func (c *Cache) Open(ref ztoc.BlobRef) (*Handle, error) {
 			return h, nil
 		}
 	}
-	c.writing.Start()
-	defer c.writing.Stop()
 	b, err := c.Store.Blob(ref)
 	if errors.Is(err, fs.ErrNotExist) && c.Store.Repair() == nil { // the cache was deleted
 		b, err = c.Store.Blob(ref)
@@ -121,21 +115,14 @@ func (c *Cache) Present(ref ztoc.BlobRef) int64 {
 	return c.Store.Present(ref)
 }
 
-// Repair is that of the store. It counts as a write, because it is the first call of a job that a stalled disk blocks.
-func (c *Cache) Repair() error {
-	c.writing.Start()
-	defer c.writing.Stop()
-	return c.Store.Repair()
-}
-
 // Written returns the time in which at least one write was in progress, and the bytes written.
 func (c *Cache) Written() (time.Duration, int64) {
-	return c.writing.Elapsed(), c.written.Load()
+	return c.Store.Writing(), c.written.Load()
 }
 
 // WritingBetween returns the part of a recent period in which at least one write was in progress.
 func (c *Cache) WritingBetween(from, until time.Time) time.Duration {
-	return c.writing.Between(from, until)
+	return c.Store.WritingBetween(from, until)
 }
 
 // ReadFile returns up to limit bytes of one of the store's small files.

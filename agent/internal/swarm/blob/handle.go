@@ -8,7 +8,6 @@ import (
 
 	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/internal/await"
-	"github.com/muster-hpc/muster/internal/seam"
 	"github.com/muster-hpc/muster/ztoc"
 )
 
@@ -56,12 +55,7 @@ func (h *Handle) Close() error {
 // WriteAt stores bytes and notifies watchers.
 func (h *Handle) WriteAt(p []byte, off int64) error {
 	h.cache.verified.Put(h.Ref, false, 0)
-	h.cache.writing.Start()
-	if delay := seam.Get(h.cache); delay != nil {
-		delay(len(p))
-	}
 	err := h.Blob.WriteAt(p, off)
-	h.cache.writing.Stop()
 	h.cache.written.Add(int64(len(p)))
 	h.Notify(Extent(p, off))
 	return err
