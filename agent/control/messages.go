@@ -86,7 +86,7 @@ type StageRequest struct {
 	// Waited is how long the caller has already been waiting for this image, for example in earlier attempts. It is negative if no
 	// program is waiting.
 	Waited time.Duration `json:"waited,omitempty"`
-	// Setup is what the holder of a lease has waited besides Waited; see PartSetup.
+	// Setup is what the holder of a lease has waited besides Waited, as for its cache or a lock; see PartSetup.
 	Setup time.Duration `json:"setup,omitempty"`
 	// CredentialHelper is how long the caller has waited for a credential helper.
 	CredentialHelper time.Duration `json:"credentialHelper,omitempty"`

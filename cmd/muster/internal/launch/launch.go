@@ -60,6 +60,12 @@ func (w Waited) Until(end time.Time) Waited {
 	return w
 }
 
+// BesidesLookup returns the time until some moment that Lookup does not cover.
+func (w Waited) BesidesLookup(end time.Time) time.Duration { return w.Until(end).Total() - w.Lookup }
+
+// EndSetup keeps Until from extending Setup, because the time that follows has a record of its own.
+func (w *Waited) EndSetup() { w.Since = time.Time{} }
+
 // IsFirstNode reports whether this is the launch's first or only node. That node does the work that is needed once per launch.
 func (l Launch) IsFirstNode() bool { return len(l.Nodes) == 0 || l.Nodes[0] == l.Self }
 

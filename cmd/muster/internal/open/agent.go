@@ -133,11 +133,7 @@ func (p Opener) openWhole(ctx context.Context, name string, ref origin.Reference
 		return nil, nil, agentErr
 	}
 	recordsItself := leave == nil && p.Pulls && s.launch.Job != ""
-	if isAnswer(agentErr) {
-		s.launch.Since = time.Time{} // the agent has recorded the time until now
-	} else if agentErr != nil {
-		s.launch.Waited, s.launch.FailedAgent = p.Waited, time.Since(began) // which includes the credential helper
-	}
+	s.countAgentAttempt(agentErr, time.Since(began), p.Waited.Lookup)
 	record := newSoloRecord(s.launch, ref.String())
 	if recordsItself {
 		record.observe(&o, p.fromCaches)
@@ -222,7 +218,7 @@ func (s *start) copyFromAgent(ctx context.Context, cachedOnly bool) (_ ztoc.Dige
 	}
 	if s.Pulls {
 		q.Job, q.Waited, q.CredentialHelper = s.launch.Job, s.launch.Lookup, credhelper.Elapsed()
-		q.Setup = s.launch.Until(time.Now()).Setup
+		q.Setup = s.launch.BesidesLookup(time.Now())
 	}
 	room := o.Store.Room()
 	options := image.Options{Store: o.Store, Platform: o.Platform, Patience: o.Patience, Progress: o.Progress, Log: debugOnly(o.Log)}

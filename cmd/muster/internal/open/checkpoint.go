@@ -35,7 +35,7 @@ func (s *soloRecord) endCheckpoint(err error, goesOn bool) {
 		go s.Checkpoint.Stop()
 	case goesOn && !wasCancelled:
 		s.Checkpoint.Finish(func(state *control.HostState) {
-			state.Phase, state.Ready, state.Error, state.Code = control.PhaseDone, control.Mounted, "", 0
+			jobswarm.MarkMounted(state)
 			state.Fallback = "the start went on without sharing the image: " + err.Error()
 		})
 	default:

@@ -103,7 +103,7 @@ func (p Opener) Open(ctx context.Context, l *launch.Launch, name string, o image
 		p.solo = newSoloRecord(*l, ref.String())
 		p.solo.observe(&o, p.fromCaches)
 		if len(l.Nodes) > 0 && !p.shares(o) {
-			p.joinStage(p.solo, *l, "unshared")
+			p.solo.joinStage(*l, claimStage(o.Store, *l, ref.String(), "unshared"))
 		}
 	}
 	img, leave, err := p.open(ctx, l, name, ref, o)

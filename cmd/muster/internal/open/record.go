@@ -51,6 +51,7 @@ type soloRecord struct {
 	wentDirect   bool // the node has turned to the image's origin
 	endedAtAgent bool // the start was cancelled while the agent, which has the record, was staging the image
 	wasRefused   bool // by the agent or the other tasks, whose record then says that the start has failed
+	isPull       bool // that has written its file
 }
 
 // sharingAttempts are the attempts to share an image that have failed, the end of the last one, and its error.
@@ -125,7 +126,7 @@ func (s *soloRecord) endSetup() {
 	if s != nil && !s.Launch.Since.IsZero() {
 		s.record.Began = time.Now()
 		s.Launch.Waited = s.Launch.Until(s.record.Began)
-		s.Launch.Since = time.Time{}
+		s.Launch.EndSetup()
 	}
 }
 
@@ -192,9 +193,7 @@ func (s *soloRecord) saveIfNoticeable() {
 	if s == nil {
 		return
 	}
-	spans := s.record.StartWait.Spans
-	isPull := spans[len(spans)-1].Name == control.PartPull
-	if isNoticeable(s.Launch.Waited, s.record.State.Took) || s.record.State.Fallback != "" || s.wasRefused || isPull {
+	if isNoticeable(s.Launch.Waited, s.record.State.Took) || s.record.State.Fallback != "" || s.wasRefused || s.isPull {
 		lifecycle.WaitBriefly(s.Save)
 	}
 }
@@ -211,7 +210,7 @@ func (s *soloRecord) describe(img *image.Image) {
 // pulled records a pull whose file has been written.
 func (s *soloRecord) pulled(img *image.Image, fallback string) {
 	s.describe(img)
-	s.record.State.Fallback = fallback
+	s.record.State.Fallback, s.isPull = fallback, true
 	s.endStart(control.StartWait{}, control.PartPull)
 	s.endCheckpoint(nil, false)
 }

@@ -161,11 +161,7 @@ func (s *start) open(ctx context.Context) (img *image.Image, leave func(), err e
 		began, lookup := time.Now(), s.launch.Lookup
 		img, leave, err = s.fromAgent(ctx, way)
 		s.agent, s.agentErr, s.agentWait = false, err, time.Since(began)
-		if isAnswer(err) {
-			s.launch.Since = time.Time{} // the agent has recorded the time until now
-		} else {
-			s.launch.FailedAgent += s.agentWait - (s.launch.Lookup - lookup)
-		}
+		s.countAgentAttempt(err, s.agentWait, lookup)
 		// The nodes with a working agent have not waited for a later start.
 		s.parallel = way == agentWithStep && !s.isOtherFile(err)
 	default:
@@ -181,6 +177,17 @@ func (s *start) open(ctx context.Context) (img *image.Image, leave func(), err e
 	slog.Debug("not sharing the pull", "image", s.name, "cause", err)
 	s.solo.sharingFailed(err)
 	return s.open(ctx)
+}
+
+// countAgentAttempt adds the time of a failed attempt through the agent to the launch's waits, unless the agent has recorded it.
+// lookupBefore is the launch's Lookup when the attempt began.
+func (s *start) countAgentAttempt(err error, took, lookupBefore time.Duration) {
+	switch {
+	case isAnswer(err):
+		s.launch.EndSetup()
+	case err != nil:
+		s.launch.FailedAgent += took - (s.launch.Lookup - lookupBefore)
+	}
 }
 
 // hasEarlierReads reports whether a step that no longer shares an image file has left data of it in the node's cache. A mount then
@@ -217,7 +224,7 @@ func (s *start) fromAgent(ctx context.Context, way route) (*image.Image, func(),
 		return nil, nil, err
 	}
 	q.Waited, q.CredentialHelper, q.Wanted = s.launch.Lookup, credhelper.Elapsed(), s.Wanted
-	q.Setup = s.launch.Until(time.Now()).Setup
+	q.Setup = s.launch.BesidesLookup(time.Now())
 	if way == agentWithStep {
 		q.Hosts, q.Revision = s.launch.Nodes, revisionOf(s.launch, s.ref, o.Platform, s.version)
 	}

@@ -1,6 +1,7 @@
 package open
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -55,13 +56,17 @@ func (p Opener) recordOfWait(name string, waited launch.Waited, kind string) *so
 	if !launch.IsParallel() {
 		return record
 	}
-	// A node's later waits form a stage only with those that other nodes have at about the same time.
-	ofNow := fmt.Sprint(kind, " at ", time.Now().Truncate(SlowStart).Unix())
-	isFirstNow := p.joinStage(record, l, ofNow)
-	if !isFirstNow || len(l.Nodes) == 0 {
+	cache, err := p.Config.OpenStore()
+	if err != nil {
 		return nil
 	}
-	p.joinStage(record, l, kind)
+	defer cache.Close()
+	// A node's later waits form a stage only with those that other nodes have at about the same time.
+	ofNow := claimStage(cache, l, ref.String(), fmt.Sprint(kind, " at ", time.Now().Truncate(SlowStart).Unix()))
+	if ofNow == "" || len(l.Nodes) == 0 {
+		return nil
+	}
+	record.joinStage(l, cmp.Or(claimStage(cache, l, ref.String(), kind), ofNow))
 	return record
 }
 
@@ -91,24 +96,20 @@ func (p Opener) recordAtAgent(s *soloRecord, outcome error) error {
 	return client.OwnWait(ctx, q)
 }
 
-// joinStage makes a record part of one stage for all nodes of a step, unless this node already has a record of that kind in it.
-func (p Opener) joinStage(s *soloRecord, l launch.Launch, kind string) (isFirst bool) {
-	id := l.Job + "/" + store.Key(fmt.Sprintln(kind, l.Step, s.record.Image))[:16]
-	isFirst = p.claimOnNode(fmt.Sprintln(id, os.Getenv("SLURM_RESTART_COUNT")))
-	if isFirst {
-		s.Launch, s.record.ID, s.record.Hosts, s.record.WaitOnly = l, id, l.Nodes, true
+// claimStage returns the ID of the stage that all nodes of a step have for a kind of record. It returns "" if this node has claimed it before.
+func claimStage(cache *store.Store, l launch.Launch, image, kind string) (id string) {
+	id = l.Job + "/" + store.Key(fmt.Sprintln(kind, l.Step, image))[:16]
+	if earlier := countStart(cache, jobswarm.InRun(os.Getenv, id)); earlier > 0 {
+		return ""
 	}
-	return isFirst
+	return id
 }
 
-// claimOnNode reports whether this task is the first on its node to claim a subject.
-func (p Opener) claimOnNode(subject string) bool {
-	cache, err := p.Config.OpenStore()
-	if err != nil {
-		return false
+// joinStage makes a record part of a stage that claimStage has returned, if any.
+func (s *soloRecord) joinStage(l launch.Launch, id string) {
+	if id != "" {
+		s.Launch, s.record.ID, s.record.Hosts, s.record.WaitOnly = l, id, l.Nodes, true
 	}
-	defer cache.Close()
-	return countStart(cache, subject) == 0
 }
 
 // RecordFallback adds a sentence to the report of a job that goes on without opening the image.

@@ -105,7 +105,7 @@ func (c *call) lookUpThroughAgent(ctx context.Context, cache apptainer.Cache) (s
 	s := c.newSource(c.ImageArg())
 	s.Entry.Cache = cache
 	img, err := s.withCache(c.opener).ResolveThroughAgent(ctx, s.URI)
-	c.waited.Since = time.Time{} // the agent has recorded that wait
+	c.waited.EndSetup() // the agent has recorded that wait
 	if err != nil {
 		return s, err
 	}

@@ -9,7 +9,6 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
-	"time"
 
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/runtime"
@@ -255,7 +254,7 @@ func (o options) checkUserMounts() error {
 func (c *call) mount(ctx context.Context, v view) error {
 	mounted, lease, err := container.AttachView(ctx, []string{ServeCommand, encode(v)}, encode(c.waited))
 	if err != nil {
-		c.waited.Since = time.Time{} // the server has recorded its attempt
+		c.waited.EndSetup() // the server has recorded its attempt
 		return err
 	}
 	c.waited = launch.Waited{}

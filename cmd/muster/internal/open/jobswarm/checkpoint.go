@@ -121,6 +121,11 @@ func (c *Checkpoint) Finish(mark func(*control.HostState)) {
 	lifecycle.WaitBriefly(func() { c.save(l, records) })
 }
 
+// MarkMounted makes a state that of a start which has got its image in another way.
+func MarkMounted(s *control.HostState) {
+	s.Phase, s.Ready, s.Error, s.Code = control.PhaseDone, control.Mounted, "", 0
+}
+
 // MarkFailed makes a state that of a start which has ended without an image.
 func MarkFailed(s *control.HostState, err error, wasCancelled bool) {
 	s.Phase, s.Ready, s.Over, s.Error = control.PhaseFailed, "", wasCancelled, err.Error()

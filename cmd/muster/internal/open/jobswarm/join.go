@@ -214,8 +214,7 @@ func (j Options) recordsOf(m *agent.Member, fallback string) []control.Record {
 // asMounted marks the records of a member whose container has run without it.
 func asMounted(records []control.Record) []control.Record {
 	for i := range records {
-		s := &records[i].State
-		s.Phase, s.Ready, s.Error, s.Code = control.PhaseDone, control.Mounted, "", 0
+		MarkMounted(&records[i].State)
 	}
 	return records
 }

@@ -74,15 +74,15 @@ func claimSecond(l launch.Launch, subject string) (isSecond, isKnown bool) {
 
 // claim returns fs.ErrExist if another task of the job has claimed subject.
 func claim(l launch.Launch, subject string) error {
-	link, err := jobFile(l.Job, inRun(os.Getenv, subject), ".notice")
+	link, err := jobFile(l.Job, InRun(os.Getenv, subject), ".notice")
 	if err != nil || l.Job == "" {
 		return errors.ErrUnsupported
 	}
 	return createLink(link, "told")
 }
 
-// inRun qualifies a subject, because a requeued job has the same ID and must be told again.
-func inRun(getenv func(string) string, subject string) string {
+// InRun qualifies a subject, because a requeued job has the same ID and must be told again.
+func InRun(getenv func(string) string, subject string) string {
 	return subject + " " + getenv("SLURM_RESTART_COUNT")
 }
 
@@ -97,7 +97,7 @@ func WasTold(getenv func(string) string, job, subject string) bool {
 	}
 	var told atomic.Bool
 	lifecycle.WaitBriefly(func() {
-		err := createLink(filepath.Join(root, shortKey(job), shortKey(inRun(getenv, subject))+".notice"), "told")
+		err := createLink(filepath.Join(root, shortKey(job), shortKey(InRun(getenv, subject))+".notice"), "told")
 		told.Store(errors.Is(err, fs.ErrExist))
 	})
 	return told.Load()
@@ -110,7 +110,7 @@ func NoteAbsence(l launch.Launch) { ClaimNotice(l, absenceSubject) }
 
 // WasMissed reports whether NoteAbsence was called. A node that has stopped coming should then come again.
 func WasMissed(l launch.Launch) bool {
-	link, _ := jobFile(l.Job, inRun(os.Getenv, absenceSubject), ".notice") // without a home directory, there is none
+	link, _ := jobFile(l.Job, InRun(os.Getenv, absenceSubject), ".notice") // without a home directory, there is none
 	_, err := os.Lstat(link)
 	return err == nil
 }
