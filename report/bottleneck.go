@@ -6,9 +6,9 @@ import (
 	"maps"
 	"slices"
 	"strings"
-	"time"
 
 	"github.com/muster-hpc/muster/agent/control"
+	"github.com/muster-hpc/muster/internal/interval"
 	"github.com/muster-hpc/muster/jobhooks/hostlist"
 )
 
@@ -108,22 +108,7 @@ func (e explainer) lastAtOrigin() string {
 
 // outage continues a sentence about the image's origin with the time in which it sent no data, or is "".
 func (e explainer) outage() string {
-	// A command may have waited for another on its node, whose data kept coming.
-	ofNode := map[string]time.Duration{}
-	for _, v := range e.witnesses() {
-		own, hasFetched := measured(v.Record).Downtime, v.Agentless && v.State.Bytes.Origin > 0
-		least, isKnown := ofNode[v.State.Host]
-		isLeast := !isKnown || own < least
-		if hasFetched && isLeast {
-			ofNode[v.State.Host] = own
-		}
-	}
-	downtime := func(v *visit) float64 {
-		if least, ok := ofNode[v.State.Host]; ok {
-			return least.Seconds()
-		}
-		return measured(v.Record).Downtime.Seconds()
-	}
+	downtime := e.downtimeOfNodes()
 	down := e.most(downtime)
 	if down < slowStart {
 		return ""
@@ -143,6 +128,25 @@ func (e explainer) outage() string {
 		text += " on node " + slices.Collect(maps.Keys(starved))[0]
 	}
 	return text
+}
+
+// downtimeOfNodes returns a function for the seconds in which a visit's node got no data. Without agents, a command may have waited for
+// another on its node, whose data kept coming while it ran.
+func (e explainer) downtimeOfNodes() func(*visit) float64 {
+	fetchers := map[string][]*visit{}
+	for _, v := range e.witnesses() {
+		if v.Agentless && v.State.Bytes.Origin > 0 {
+			fetchers[v.State.Host] = append(fetchers[v.State.Host], v)
+		}
+	}
+	return func(v *visit) float64 {
+		least := measured(v.Record).Downtime.Seconds()
+		for _, other := range fetchers[v.State.Host] {
+			_, withoutOther := interval.Split([]span{v.activePeriod()}, []span{other.activePeriod()})
+			least = min(least, measured(other.Record).Downtime.Seconds()+length(withoutOther))
+		}
+		return least
+	}
 }
 
 // pausedAgent returns the node whose agent did not run for much of some seconds.

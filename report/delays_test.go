@@ -267,3 +267,20 @@ func TestWaitForAnotherCommandIsNoOutage(t *testing.T) {
 		}
 	}
 }
+
+// A command runs for the first 3 s of another's download, whose data then stops for 30 s.
+func TestShortCommandDoesNotHideAnOutage(t *testing.T) {
+	command := func(id string, reads, down time.Duration) control.Record {
+		return control.Record{
+			ID: id, Job: "slurm-1", Image: "localhost/app:1", Hosts: []string{"n1"}, Agentless: true, Asked: control.Mounted, Began: began,
+			State:     control.HostState{Host: "n1", Phase: control.PhaseDone, Took: second, Bytes: control.Sources{Origin: 20e6}},
+			StartWait: &control.StartWait{Spans: []control.Phase{{End: second}}, Downtime: down},
+			Waits:     control.Waits{Reads: reads, Origin: reads},
+		}
+	}
+	stages := []control.Record{command("long", 40*second, 30*second), command("short", 2*second, 0)}
+	all, err := report.OfJob(stages, []control.HostRecords{{Host: "n1", Records: stages}}, 0)
+	if err != nil || !strings.Contains(all[0].Delays[0].Cause, "data stopped for 30 s") {
+		t.Errorf("%+v, %v", all[0].Delays, err)
+	}
+}

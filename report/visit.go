@@ -117,9 +117,15 @@ func (v *visit) takeShare() {
 	}
 }
 
+// activePeriod returns about when a visit was waiting, for its start and in reads.
+func (v *visit) activePeriod() span {
+	return span{Start: v.start, End: v.readyAt + int64(min(max(v.Waits.Reads, 0), maxOffset))}
+}
+
 // overlaps reports whether two visits were waiting at about the same time.
 func (v *visit) overlaps(other *visit) bool {
-	return v.start < other.readyAt+int64(other.Waits.Reads) && other.start < v.readyAt+int64(v.Waits.Reads)
+	a, b := v.activePeriod(), other.activePeriod()
+	return a.Start < b.End && b.Start < a.End
 }
 
 // addWait adds the part of s that follows the visit's earlier waits.
@@ -292,16 +298,12 @@ func (v *visit) received() int64 { return v.State.Bytes.Peer + v.State.Bytes.Ori
 func runsOf(visits []*visit) (runs [][]*visit) {
 	var run []*visit
 	seen := map[string]bool{}
-	last := map[string]*visit{}
-	for _, v := range visits {
-		last[v.State.Host] = v
-	}
 	var released int64 // when the job had ended on all nodes of the run
 	for _, v := range visits {
 		if n := len(run); n > 0 {
 			isFull := len(seen) > 0 && len(seen) == run[0].Nodes
 			// A node whose agent was down has no visit in the run that it made fail.
-			beginsNext := v.start > released && last[run[0].State.Host] != run[0]
+			beginsNext := v.start > released
 			if seen[v.State.Host] || isFull || beginsNext || v.start-run[n-1].start > int64(runGap) {
 				runs, run, released = append(runs, run), nil, 0
 				clear(seen)

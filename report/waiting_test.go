@@ -372,6 +372,11 @@ func TestShortStartIsMarkedLazy(t *testing.T) {
 
 // The second node's agent is down, which requeues the job. In the next run, that node asks first, and then waits 8 s for the other.
 func TestRunAfterARequeueThatANodeHasMissed(t *testing.T) {
+	t.Run("on the same nodes", func(t *testing.T) { testRunAfterAMissedRun(t, "node0000") })
+	t.Run("on other nodes", func(t *testing.T) { testRunAfterAMissedRun(t, "other") })
+}
+
+func testRunAfterAMissedRun(t *testing.T, firstRunsNode string) {
 	stage, hosts := stageOf(2)
 	first := hosts[0].Records[0]
 	first.Began, first.State.Took = began.Add(-60*second), 4*second
@@ -381,7 +386,7 @@ func TestRunAfterARequeueThatANodeHasMissed(t *testing.T) {
 		c.Began, c.State.Took = began.Add(-time.Duration(i)*time.Millisecond), took
 		c.StartWait = &control.StartWait{Spans: []control.Phase{{End: took}}}
 	}
-	hosts[0].Records = append(hosts[0].Records, first)
+	hosts = append(hosts, control.HostRecords{Host: firstRunsNode, Records: []control.Record{first}})
 	r, err := report.Of(stage, hosts, 0)
 	if err != nil || r.EarlierRuns != 4 || r.Idle < 7.99 || r.Idle > 8.01 {
 		t.Errorf("%+v, %v", r, err)
