@@ -3,6 +3,7 @@ package swarm
 import (
 	"context"
 	"sync/atomic"
+	"time"
 
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/internal/swarm/history"
@@ -35,13 +36,13 @@ type Job struct {
 
 	ctx        context.Context // ended by Unstage and by shutdown
 	cancel     context.CancelCauseFunc
-	finished   chan struct{}         // closed when run has returned
-	release    func()                // closes Session and indexes, once
-	ending     await.Mutex           // held while the consumer releases the image
-	setup      atomic.Int64          // the first resolve.Request.Setup of this node; the job's request may be a peer's
-	wasLeft    atomic.Bool           // the holder of its lease has gone
-	ranOwnCopy atomic.Bool           // see serveOwnCopy
-	stalled    atomic.Pointer[error] // see Stalled
+	finished   chan struct{}                 // closed when run has returned
+	release    func()                        // closes Session and indexes, once
+	ending     await.Mutex                   // held while the consumer releases the image
+	setup      atomic.Pointer[time.Duration] // the first resolve.Request.Setup of this node; the job's request may be a peer's
+	wasLeft    atomic.Bool                   // the holder of its lease has gone
+	ranOwnCopy atomic.Bool                   // see serveOwnCopy
+	stalled    atomic.Pointer[error]         // see Stalled
 
 	waiters     atomic.Int64 // calls of Stage on this node that have not returned
 	awaitsOwner atomic.Bool  // true while the job is blocked in awaitOwner

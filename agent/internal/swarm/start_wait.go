@@ -15,13 +15,13 @@ func (j *Job) BeginWait(q resolve.Request) (end func()) {
 	if q.Waited < 0 || q.Announced || q.Delegation != "" || !delaysAJob(q) {
 		return func() {}
 	}
-	j.setup.CompareAndSwap(0, int64(q.Setup))
+	j.setup.CompareAndSwap(nil, &q.Setup)
 	end = j.Progress.BeginWait(j.waiting, q.Step, q.Setup+q.Waited)
 	name := control.PartLaterStep
 	if len(q.Hosts) < len(j.Request().Hosts) {
 		name = control.PartSubsetStep
 	}
-	j.Progress.AddLaterWait(j.waiting, name, q.Waited, q.CredentialHelper)
+	j.Progress.AddLaterWait(j.waiting, name, q.Setup+q.Waited, q.CredentialHelper)
 	return end
 }
 
@@ -63,12 +63,8 @@ func (j *Job) addWaits(r *control.Record) {
 	if !j.traits().Member { // a member does not see the node's other waits
 		r.Share = j.Progress.Share(j.waiting)
 	}
-	// Before a lease, the caller has waited only for its setup and its own lookup of the tag.
-	if w := r.StartWait; j.Request().Leased && len(w.Spans) > 0 && w.Spans[0].Start < 0 {
-		setup := control.Phase{Name: control.PartSetup, Start: w.Spans[0].Start, End: min(w.Spans[0].Start+time.Duration(j.setup.Load()), 0)}
-		lookup := control.Phase{Name: control.PartResolve, Start: setup.End}
-		w.Spans[0].Start = 0
-		w.Spans, w.Resolving = append([]control.Phase{setup, lookup}, w.Spans...), w.Resolving-lookup.Start
+	if j.Request().Leased && len(r.StartWait.Spans) > 0 {
+		nameWaitBeforeLease(r.StartWait, *cmp.Or(j.setup.Load(), new(time.Duration)))
 	}
 	s, q := &r.State, j.Request()
 	r.StartWait.IdleNodes, r.StartWait.CredentialHelper = q.IdleNodes, q.CredentialHelper
@@ -94,6 +90,18 @@ func (j *Job) addWaits(r *control.Record) {
 		return
 	}
 	s.Phase, s.Error, s.Code = control.PhaseDone, "", 0
+}
+
+// nameWaitBeforeLease splits the caller's setup off the first span, and then its own lookup of the tag, which lasted until the job began.
+// If a peer has begun the job, the setup may end later than that.
+func nameWaitBeforeLease(w *control.StartWait, setupTook time.Duration) {
+	first := w.Spans[0]
+	setup := control.Phase{Name: control.PartSetup, Start: first.Start, End: min(first.Start+setupTook, first.End)}
+	lookup := control.Phase{Name: control.PartResolve, Start: setup.End, End: max(setup.End, 0)}
+	if lookup.End > first.Start {
+		w.Spans[0].Start = lookup.End
+		w.Spans, w.Resolving = append([]control.Phase{setup, lookup}, w.Spans...), w.Resolving+lookup.End-lookup.Start
+	}
 }
 
 // stageFor begins the job of a peer on which a command waits for all nodes.
