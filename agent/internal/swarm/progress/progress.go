@@ -240,12 +240,10 @@ func (t *Tracker) networkWork() control.Work {
 }
 
 func (t *Tracker) measure() control.Work {
-	used, w := t.usage().since(t.baseline), t.networkWork()
-	w.Write, w.Written, w.Busy = used.write, used.written, used.busyShare()
+	now, w := t.usage(), t.networkWork()
+	load := now.cpu.Since(t.baseline.cpu)
+	w.Write, w.Written, w.Busy, w.IOWait = now.write-t.baseline.write, now.written-t.baseline.written, load.Busy, load.IOWait
 	w.Paused, w.SlowestPeer = t.paused(t.Began, time.Now()), t.PeerPace.slowestPeer(nil)
-	if used.all > 0 {
-		w.IOWait = used.iowait / used.all
-	}
 	return w
 }
 

@@ -6,6 +6,7 @@ import (
 
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/internal/swarm/telemetry"
+	"github.com/muster-hpc/muster/internal/cpuload"
 	"github.com/muster-hpc/muster/internal/timeshare"
 )
 
@@ -189,7 +190,7 @@ func (t *Tracker) noteWrites(ended time.Time, length, added time.Duration) {
 	w := &t.waits
 	w.writes += time.Duration(float64(t.disk.WritingBetween(ended.Add(-length), ended)) * added.Seconds() / length.Seconds())
 	if now := time.Since(t.Began); now-w.busyAt >= time.Second/2 { // one report may have many periods
-		w.busy, w.busyAt = t.usage().since(t.baseline).busyShare(), now
+		w.busy, w.busyAt = cpuload.Now().Since(t.baseline.cpu).Busy, now
 	}
 }
 

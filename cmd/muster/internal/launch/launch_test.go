@@ -6,6 +6,7 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
+	"time"
 )
 
 func TestDetectsLaunch(t *testing.T) {
@@ -39,5 +40,18 @@ func TestDetectsLaunch(t *testing.T) {
 		if fmt.Sprintf("{%s %s %v %s %s}", got.Job, got.Step, got.Nodes, got.Self, got.Instance) != want {
 			t.Errorf("%s: %v, want %s", env, got, want)
 		}
+	}
+}
+
+// A task has looked up its image for 2 s, and waited 60 s for another task. 1 s more has passed.
+func TestAgentIsToldOfAllEarlierWaits(t *testing.T) {
+	now := time.Now()
+	w := Waited{Since: now.Add(-63 * time.Second), Lookup: 2 * time.Second, OtherTask: time.Minute}
+	if got := w.BesidesLookup(now); got != 61*time.Second {
+		t.Errorf("got %v, want 61s", got)
+	}
+	w.EndSetup()
+	if got := w.BesidesLookup(now); got != time.Minute {
+		t.Errorf("without the setup: got %v, want 60s", got)
 	}
 }

@@ -17,7 +17,7 @@ func (s *soloRecord) draft(part string) {
 	s.Checkpoint.Follow(s.Launch, func() []control.Record {
 		r := before
 		r.State.Phase, r.State.Ready, r.State.Took = control.PhaseWaiting, "", time.Since(r.Began)
-		r.Work.Write = s.writingInLast(r.State.Took)
+		r.Work = s.work.ofStart(r.State.Took)
 		last := cmp.Or(part, s.unfinishedPart(r.State.Took-earlier.aloneFrom))
 		var w control.StartWait
 		if part == control.PartResolve {

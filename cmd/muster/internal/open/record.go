@@ -14,10 +14,10 @@ import (
 	"github.com/muster-hpc/muster/agent/fetch"
 	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/origin"
-	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
 	"github.com/muster-hpc/muster/cmd/muster/internal/lifecycle"
 	"github.com/muster-hpc/muster/cmd/muster/internal/open/jobswarm"
+	"github.com/muster-hpc/muster/internal/sitepolicy"
 	"github.com/muster-hpc/muster/internal/stopwatch"
 	"github.com/muster-hpc/muster/report"
 )
@@ -43,9 +43,8 @@ type soloRecord struct {
 	fetching stopwatch.Stopwatch // runs while a request for layer data is in progress
 	silence  originSilence
 
-	stepNodes  int
-	cache      *store.Store // set by observe; may be nil
-	readWrites atomic.Int64 // nanoseconds of writes while reads waited
+	stepNodes int
+	work      ownWork
 
 	sharingAttempts
 	wentDirect   bool // the node has turned to the image's origin
@@ -66,12 +65,16 @@ func (p Opener) record(s *soloRecord, l launch.Launch, img *image.Image, direct 
 	unshared, _ := errors.AsType[fallbackError](err)
 	waitedAlone := s.wentDirect && time.Since(s.record.Began)-s.aloneFrom >= SlowStart
 	lacksRecord := len(l.Nodes) == 0 || waitedAlone
+	failedUnrecorded := err != nil && lacksRecord && !s.endedAtAgent
 	switch {
 	case unshared.sentence != "":
 		s.record.State.Fallback, s.record.State.Took = unshared.sentence, time.Since(s.record.Began)
 		s.endStart(control.StartWait{}, "")
-	case err != nil && lacksRecord && !p.StagedOnly && !s.endedAtAgent:
+	case failedUnrecorded && !p.StagedOnly:
 		s.failed(err)
+	case failedUnrecorded && !isAnswer(err) && !sitepolicy.IsRefusal(err): // the caller goes on in another way
+		s.record.State.Took = time.Since(s.record.Began)
+		s.endStart(control.StartWait{}, "")
 	case err == nil && direct:
 		s.record.State.Fallback, s.record.State.Offline = img.Fallback, img.Offline
 		s.opened(img)
@@ -95,15 +98,17 @@ func newSoloRecord(l launch.Launch, name string) *soloRecord {
 func (s *soloRecord) observe(o *image.Options, fromCaches *atomic.Int64) {
 	notifyCaller := o.OnFetch
 	s.FromCaches, s.Checkpoint = fromCaches, jobswarm.StartCheckpoint(SlowStart-s.Launch.Waited.Total(), s.stepNodes)
-	s.cache = o.Store
+	s.work.begin(o.Store)
 	o.OnReadWait = func(added time.Duration) {
-		s.readWrites.Add(int64(s.writingInLast(added)))
+		s.work.addReadWait(added)
 		s.ReadWait(added)
 	}
 	o.OnFetch = func(e fetch.Event) {
 		switch e.Kind {
 		case fetch.Started:
 			s.fetching.Start()
+		case fetch.Arrived:
+			s.work.written.Add(e.Range.Len())
 		case fetch.Ended:
 			s.fetching.Stop()
 		}
@@ -112,13 +117,6 @@ func (s *soloRecord) observe(o *image.Options, fromCaches *atomic.Int64) {
 			notifyCaller(e)
 		}
 	}
-}
-
-func (s *soloRecord) writingInLast(d time.Duration) time.Duration {
-	if s.cache == nil {
-		return 0
-	}
-	return s.cache.WritingBetween(time.Now().Add(-d), time.Now())
 }
 
 // endSetup makes the record begin now, unless it describes an earlier attempt. s may be nil.
@@ -184,7 +182,7 @@ func (s *soloRecord) waitAfter(earlier sharingAttempts, w control.StartWait, par
 // endStart completes the record. part names the last span; if it is empty, reports divide that span into the phases of a start.
 func (s *soloRecord) endStart(w control.StartWait, part string) {
 	s.record.StartWait = s.waitAfter(s.sharingAttempts, w, part, s.record.State.Took)
-	s.record.Work.Write = s.writingInLast(s.record.State.Took)
+	s.record.Work = s.work.ofStart(s.record.State.Took)
 	s.saveIfNoticeable()
 }
 
@@ -266,8 +264,7 @@ func (s *soloRecord) current(readWait time.Duration) []control.Record {
 	}
 	r, fetched := s.record, s.image.Fetched()
 	r.State.Bytes = control.Sources{Origin: fetched.OriginBytes, OriginRequests: fetched.OriginRequests}
-	r.Work.Written = fetched.OriginBytes
-	r.Waits = control.Waits{Reads: readWait, Origin: readWait, Work: control.Work{Write: time.Duration(s.readWrites.Load())}}
+	r.Waits = control.Waits{Reads: readWait, Origin: readWait, Work: s.work.ofReads()}
 	w := *r.StartWait
 	r.StartWait, w.Downtime = &w, min(s.silence.Elapsed(), w.Downtime+readWait)
 	return []control.Record{r}

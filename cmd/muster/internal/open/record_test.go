@@ -13,8 +13,10 @@ import (
 	"github.com/muster-hpc/muster/agent/fetch"
 	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
 	"github.com/muster-hpc/muster/cmd/muster/internal/open/jobswarm"
+	"github.com/muster-hpc/muster/internal/cpuload"
 	"github.com/muster-hpc/muster/report"
 )
 
@@ -224,6 +226,67 @@ func TestSetupCountsAndIsNotBlamedOnTheRegistry(t *testing.T) {
 		})
 		if err != nil || r.Waiting != 7 || len(r.Delays) != 1 || r.Delays[0].Kind != report.CauseUnknown || r.Delays[0].Seconds != 6 {
 			t.Errorf("%+v, %v", r, err)
+		}
+	})
+}
+
+// reportOfJob returns the report of slurm-7, which has one stage in the home directory.
+func reportOfJob(t *testing.T) (r *report.Report) {
+	t.Helper()
+	err := jobswarm.History{}.Records(t.Context(), control.RecordsRequest{Job: "slurm-7"}, func(e control.RecordsEvent) {
+		r, _ = report.Of(e.Stages[0], e.Hosts, 0)
+	})
+	if r == nil {
+		t.Fatal(err)
+	}
+	return r
+}
+
+// A pull has waited 5 minutes for another task, and is killed 1 s into its copy.
+func TestKillBetweenTwoWaitsKeepsTheFirst(t *testing.T) {
+	t.Setenv("XDG_STATE_HOME", t.TempDir())
+	t.Setenv("SLURM_JOB_ID", "7")
+	synctest.Test(t, func(t *testing.T) {
+		defer Opener{}.WatchWait("127.0.0.1:1/app:1", launch.Waited{OtherTask: 5 * time.Minute}, control.PartCopy)()
+		time.Sleep(time.Second)
+		synctest.Wait()
+		if r := reportOfJob(t); r.Waiting < 300 || r.Waiting > 301 {
+			t.Errorf("%+v", r)
+		}
+	})
+}
+
+// The wrapper asks an agent that hangs for 10 s, and then goes on without it.
+func TestHungAgentCountsIfTheCallerGoesOn(t *testing.T) {
+	t.Setenv("XDG_STATE_HOME", t.TempDir())
+	synctest.Test(t, func(t *testing.T) {
+		l := launch.Launch{Job: "slurm-7", Self: "n1"}
+		s := newSoloRecord(l, "127.0.0.1:1/app:1")
+		time.Sleep(10 * time.Second)
+		s.sharingFailed(control.ErrNoAgent)
+		Opener{StagedOnly: true}.record(s, l, nil, true, control.ErrNoAgent)
+		if r := reportOfJob(t); r.Waiting != 10 || r.Delays[0].Kind == report.CauseOrigin {
+			t.Errorf("%+v", r)
+		}
+	})
+}
+
+// The process uses more CPU time than has passed on the virtual clock. Reports then do not blame the disk for slow writes.
+func TestBusyCoresAreRecordedWithoutAnAgent(t *testing.T) {
+	cache, err := store.Open(t.TempDir(), store.Options{AllowNetwork: true, Quota: 1 << 20})
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer cache.Close()
+	synctest.Test(t, func(t *testing.T) {
+		var w ownWork
+		w.begin(cache)
+		time.Sleep(time.Nanosecond)
+		for cpuload.Now().Since(w.cpu).Own == 0 {
+		}
+		w.addReadWait(time.Second)
+		if start, reads := w.ofStart(SlowStart), w.ofReads(); start.Busy != 1 || reads.Busy != 1 {
+			t.Errorf("%+v, %+v", start, reads)
 		}
 	})
 }

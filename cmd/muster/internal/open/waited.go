@@ -131,7 +131,7 @@ func (p Opener) WatchWait(name string, earlier launch.Waited, part string) (stop
 	began := time.Now()
 	var watching sync.WaitGroup
 	watching.Go(func() {
-		if await.Sleep(ctx, SlowStart) != nil {
+		if await.Sleep(ctx, SlowStart-earlier.Total()) != nil {
 			return
 		}
 		s := p.recordOfWait(name, earlier, "waiting for "+part)

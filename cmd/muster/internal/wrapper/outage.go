@@ -11,6 +11,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/cmd/muster/internal/container/apptainer"
 	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
@@ -80,7 +81,9 @@ func (c *call) giveUpTogether(ctx context.Context, retried time.Duration) {
 	rest := cmp.Or(c.opener.Config.Origin.ResolvePatience, origin.DefaultResolveWait) - retried
 	wasNearlyOver := rest > 0 && rest <= retried // unlike after an error that is hardly retried
 	if wasNearlyOver && launch.IsParallel() && c.opener.Config.Run.Share {
+		endWatch := c.opener.WatchWait(c.ImageArg(), c.waited, control.PartResolve)
 		_ = await.Sleep(ctx, rest)
+		endWatch()
 		c.waited.Lookup += rest
 	}
 }

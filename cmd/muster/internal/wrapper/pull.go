@@ -14,6 +14,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/internal/hostpath"
 )
@@ -84,6 +85,7 @@ func (c *call) copyFromCache(ctx context.Context, s source, file string) error {
 	}
 	began := time.Now()
 	defer func() { c.waited.Copy = time.Since(began) }()
+	defer c.opener.WatchWait(c.ImageArg(), c.waited, control.PartCopy)()
 	from, err := os.Open(cached)
 	if err != nil {
 		return err

@@ -98,7 +98,8 @@ func Join(ctx context.Context, j Options, q control.StageRequest, o image.Option
 	} else {
 		l.Waited = l.Until(j.Own.began)
 	}
-	j.follow(l, func() []control.Record { return []control.Record{j.rendezvousRecord(q, began)} })
+	step, name := q.Step, q.Image // q changes while the checkpoint runs
+	j.follow(l, func() []control.Record { return []control.Record{j.rendezvousRecord(step, name, began)} })
 	members, err := j.register(ctx, r, self)
 	if err != nil {
 		return nil, nil, err
@@ -166,10 +167,10 @@ func Join(ctx context.Context, j Options, q control.StageRequest, o image.Option
 }
 
 // rendezvousRecord describes a node that is still waiting for the others. Their records form one stage.
-func (j Options) rendezvousRecord(q control.StageRequest, began time.Time) control.Record {
+func (j Options) rendezvousRecord(step, name string, began time.Time) control.Record {
 	l, took := j.Launch, time.Since(began)
 	return control.Record{
-		ID: l.Job + "/" + shortKey("rendezvous "+j.Group), Job: l.Job, Step: q.Step, Image: q.Image, UID: int64(os.Geteuid()),
+		ID: l.Job + "/" + shortKey("rendezvous "+j.Group), Job: l.Job, Step: step, Image: name, UID: int64(os.Geteuid()),
 		Asked: control.Mounted, Hosts: l.Nodes, WaitOnly: true, Began: began,
 		State:     control.HostState{Host: l.Self, Phase: control.PhaseWaiting, Took: took},
 		StartWait: &control.StartWait{Spans: []control.Phase{{Name: control.PartRendezvous, End: took}}},
