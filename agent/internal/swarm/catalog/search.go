@@ -69,8 +69,13 @@ func (s *Search) askingPeers() (done func()) {
 	return s.paused.Start
 }
 
-// askEarlier waits for an earlier resolver's download. A long wait counts as one for the origin only if that node responds.
-func askEarlier[Q, A any](ctx context.Context, s *Search, h peer.Host, rpc peer.Question[Q, A], q Q) (A, error) {
+var errUnresponsive = errors.New("the node does not respond")
+
+// askEarlier waits for an earlier resolver's download, for as long as that node responds. The wait counts as one for the origin.
+func askEarlier[Q, A any](ctx context.Context, s *Search, h peer.Host, rpc peer.Question[Q, A], q Q) (none A, _ error) {
+	if s.silent.Is(h.Name, cluster.Unresponsive) {
+		return none, errUnresponsive
+	}
 	n := s.c.Node
 	var watcher sync.WaitGroup
 	defer watcher.Wait()
@@ -79,10 +84,12 @@ func askEarlier[Q, A any](ctx context.Context, s *Search, h peer.Host, rpc peer.
 	watcher.Go(func() {
 		for pause := n.Timeout / 100; await.Sleep(ctx, pause) == nil; pause = n.Timeout / 2 {
 			resume := s.askingPeers()
-			if !n.Responds(ctx, h, n.Timeout) {
-				<-ctx.Done()
-			}
+			responds := n.Responds(ctx, h, n.Timeout)
 			resume()
+			if !responds && ctx.Err() == nil {
+				s.silent.Mark(h.Name, cluster.Unresponsive)
+				cancel()
+			}
 		}
 	})
 	return cluster.Ask(ctx, n, h, rpc, q)

@@ -78,9 +78,6 @@ func (s *Search) fromEarlier(ctx context.Context, d *download, pulls []cluster.P
 		q.Proof = s.c.proof(n.Name, d.image, d.secret)
 	}
 	for _, p := range pulls {
-		if s.silent.Is(p.Node.Name, cluster.Unresponsive) {
-			continue
-		}
 		q.Pull = p.ID
 		token, err := askEarlier(ctx, s, p.Node, awaitBlobRPC, q)
 		if errors.Is(err, peer.ErrDenied) && q.Proof != nil && q.Samples == nil {
