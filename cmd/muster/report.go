@@ -83,6 +83,10 @@ With neither, lists the jobs recorded on this node. Users see their own jobs; ro
 				return a.reportJobs(cmd.Context(), q, jobs, f)
 			}
 			stages, err := q.List(cmd.Context())
+			if errors.Is(err, control.ErrNoAgent) {
+				return a.withoutHint(control.Errorf(control.CodeNoAgent, "your home directory has no records of jobs, and %v; "+
+					"for a job that used agents, use 'muster report JOB'", err))
+			}
 			if err != nil {
 				return err
 			}
