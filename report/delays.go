@@ -254,7 +254,19 @@ const failedAgent = "agent did not provide it"
 func (e explainer) rendezvous(seconds float64) Delay {
 	node := e.longest.State.Host
 	cameLate := func(v *visit) bool { return time.Duration(v.start-e.longest.start).Seconds() >= enough*seconds }
+	heldUp, extraSetup := e.slowestToPrepare()
+	wasHeldUp := extraSetup >= enough*seconds
 	switch {
+	case wasHeldUp && heldUp.State.Host != node:
+		return Delay{
+			Kind: causeLateNode, Cause: fmt.Sprintf("node %s waited for node %s, which was slow to prepare its start", node, heldUp.State.Host),
+			Remedy: e.by.aboutNode(CauseUnknown, heldUp.State.Host),
+		}
+	case wasHeldUp && len(e.run) == 1:
+		return Delay{
+			Kind: causeLateNode, Cause: fmt.Sprintf("node %s was slow to prepare its start, and then waited in vain for the job's other nodes", node),
+			Remedy: e.by.aboutNode(CauseUnknown, node),
+		}
 	case slices.ContainsFunc(e.run, cameLate):
 		return Delay{
 			Kind: causeLateNode, Cause: fmt.Sprintf("node %s waited for a late node of the step, to share the download", node),
@@ -273,6 +285,17 @@ func (e explainer) rendezvous(seconds float64) Delay {
 		}
 	}
 	return e.unexplained("while node %s met the step's other nodes")
+}
+
+// slowestToPrepare returns the visit of the same launch that had the longest setup, and by how many seconds that exceeded the shortest.
+func (e explainer) slowestToPrepare() (_ *visit, extra float64) {
+	inLaunch := slices.DeleteFunc(e.witnesses(), func(v *visit) bool {
+		isInOtherLaunch := v.Launch == "" || v.Launch != e.longest.Launch
+		return isInOtherLaunch && v.ID != e.longest.ID
+	})
+	bySetup := func(a, b *visit) int { return cmp.Compare(a.phases[control.PartSetup], b.phases[control.PartSetup]) }
+	slowest, quickest := slices.MaxFunc(inLaunch, bySetup), slices.MinFunc(inLaunch, bySetup)
+	return slowest, slowest.phases[control.PartSetup] - quickest.phases[control.PartSetup]
 }
 
 // unexplained says only when time passed. The format has a verb for the node.
@@ -356,7 +379,9 @@ func (e explainer) mounting() Delay {
 		return Delay{Kind: CauseCPU, Cause: cause, Remedy: remedies[CauseCPU]}
 	}
 	d := e.unexplained("while node %s mounted the image")
-	d.Remedy += ", who can keep mounts between jobs with agent.spare"
+	if !e.by.agentless {
+		d.Remedy += ", who can keep mounts between jobs with agent.spare"
+	}
 	return d
 }
 

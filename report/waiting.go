@@ -55,8 +55,40 @@ func byAllocation(visits []*visit, spansOf func(*visit) []span) map[allocation][
 // charge sets the cost of each visit of some runs. Every figure of waiting is a sum of visit.waiting.
 func charge(runs [][]*visit) {
 	chargeOwnWaits(slices.Concat(runs...))
-	chargeWaitsForPeers(runs)
+	chargeWaitsForPeers(joinLaunches(runs))
 	chargeIdleNodes(runs)
+}
+
+// joinLaunches merges the runs into which one parallel command has split, as when a node was too late to share the image.
+func joinLaunches(runs [][]*visit) (joined [][]*visit) {
+	type group struct {
+		index   int              // in joined
+		readyAt map[string]int64 // by node
+	}
+	latest := map[string]group{} // by launch
+	for _, run := range slices.SortedStableFunc(slices.Values(runs), func(a, b []*visit) int { return cmp.Compare(a[0].start, b[0].start) }) {
+		i := slices.IndexFunc(run, func(v *visit) bool { return v.Launch != "" })
+		if i < 0 {
+			joined = append(joined, run)
+			continue
+		}
+		g, isKnown := latest[run[i].Launch]
+		startsAgain := func(v *visit) bool { // as after a requeue, or in a second mpirun
+			readyAt, wasReady := g.readyAt[v.State.Host]
+			return wasReady && v.start >= readyAt
+		}
+		if !isKnown || slices.ContainsFunc(run, startsAgain) {
+			g, joined = group{len(joined), map[string]int64{}}, append(joined, nil)
+			latest[run[i].Launch] = g
+		}
+		joined[g.index] = append(joined[g.index], run...)
+		for _, v := range run {
+			if v.asked && v.isReady() {
+				g.readyAt[v.State.Host] = v.readyAt
+			}
+		}
+	}
+	return joined
 }
 
 // chargeOwnWaits takes the shares that agents have recorded, because only they see all jobs of a node. It divides the other waits in the

@@ -2,6 +2,8 @@ package report_test
 
 import (
 	"fmt"
+	"math"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -390,5 +392,50 @@ func testRunAfterAMissedRun(t *testing.T, firstRunsNode string) {
 	r, err := report.Of(stage, hosts, 0)
 	if err != nil || r.EarlierRuns != 4 || r.Idle < 7.99 || r.Idle > 8.01 {
 		t.Errorf("%+v, %v", r, err)
+	}
+}
+
+// Without agents, n2's disk stalls for 7 s. n1 and n3 wait 5 s for it, and are ready after 6 s. n2 then waits 5 s for them in vain, and is
+// ready after 13 s. Another step's nodes do not wait for it, and neither does the same step before a requeue.
+func TestNodesOfALaunchWaitForEachOtherAcrossStages(t *testing.T) {
+	record := func(id, node, launch string, after, setup time.Duration, hosts ...string) control.Record {
+		met, took := setup+5*second, setup+6*second
+		return control.Record{
+			ID: id, Job: "slurm-1", Image: "localhost/app:1", Hosts: hosts, Agentless: true, Asked: control.Mounted, Launch: launch,
+			Began: began.Add(after), Bound: -1, State: control.HostState{Host: node, Phase: control.PhaseDone, Took: took},
+			StartWait: &control.StartWait{Spans: []control.Phase{
+				{Name: control.PartSetup, End: setup}, {Name: control.PartRendezvous, Start: setup, End: met}, {Start: met, End: took},
+			}},
+		}
+	}
+	for name, c := range map[string]struct {
+		node, launch string
+		after        time.Duration
+		want         float64
+	}{
+		"same step": {"n2", "a", 0, 3 * 13}, "late node": {"n2", "a", time.Minute, 2*6 + 3*13},
+		"other step": {"n2", "b", 0, 2*6 + 13}, "later run": {"n1", "a", time.Minute, 2*6 + 13},
+	} {
+		all := []control.Record{
+			record("shared", "n1", "a", 0, 0, "n1", "n3"), record("alone", c.node, c.launch, c.after, 7*second, c.node), record("shared", "n3", "a", 0, 0, "n1", "n3"),
+		}
+		var hosts []control.HostRecords
+		for _, r := range all {
+			hosts = append(hosts, control.HostRecords{Host: r.State.Host, Records: []control.Record{r}})
+		}
+		reports, err := report.OfJob(all[:2], hosts, 0)
+		if err != nil {
+			t.Fatal(err)
+		}
+		if got := reports[0].Waiting + reports[1].Waiting; math.Abs(got-c.want) > 0.01 {
+			t.Errorf("%s: %.2f node-seconds, want %.0f", name, got, c.want)
+		}
+		for _, r := range reports {
+			blamesPorts := slices.ContainsFunc(r.Delays, func(d report.Delay) bool { return strings.Contains(d.Remedy, "TCP ports") })
+			isMisexplained := blamesPorts || !strings.Contains(fmt.Sprint(r.Delays), "slow to prepare")
+			if name == "same step" && isMisexplained {
+				t.Errorf("stage %s: %+v", r.Stage, r.Delays)
+			}
+		}
 	}
 }

@@ -67,6 +67,9 @@ func (j *Job) addWaits(r *control.Record) {
 		nameWaitBeforeLease(r.StartWait, *cmp.Or(j.setup.Load(), new(time.Duration)))
 	}
 	s, q := &r.State, j.Request()
+	if q.Leased && len(q.Hosts) > 1 {
+		r.Launch = control.LaunchOf(q.Revision, q.Names())
+	}
 	r.StartWait.IdleNodes, r.StartWait.CredentialHelper = q.IdleNodes, q.CredentialHelper
 	r.StartWait.SharedDir = q.OwnFiles && !q.Leased && !j.traits().Member
 	if w := r.StartWait; q.ForCopy && s.Phase != control.PhaseFailed {

@@ -141,6 +141,9 @@ func (p Opener) open(ctx context.Context, l *launch.Launch, name string, ref ori
 	s := &start{Opener: p, launch: *l, name: name, ref: ref, options: o, lastUse: last}
 	s.gather()
 	p.solo.endSetup()
+	if p.solo != nil {
+		p.solo.record.Launch = s.launchKey()
+	}
 	img, leave, err = s.open(ctx)
 	if err != nil {
 		if p.StagedOnly && ref.IsLocal() && ctx.Err() == nil && !sitepolicy.IsRefusal(err) { // the caller goes on with the file itself

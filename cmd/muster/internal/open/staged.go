@@ -97,6 +97,14 @@ func (s *start) gather() {
 	}
 }
 
+// launchKey returns the value for control.Record.Launch. Later starts have none, because nodes drift apart.
+func (s *start) launchKey() string {
+	if len(s.launch.Nodes) == 0 || s.earlierStarts > 0 {
+		return ""
+	}
+	return control.LaunchOf(revisionOf(s.launch, s.ref, s.options.Platform, s.version), s.launch.Nodes)
+}
+
 // SharesFile reports whether a job on a single node is to get an image file from the node's agent.
 func (p Opener) SharesFile(path string) bool {
 	if !p.Config.Run.ShareFiles || !p.Config.Run.Share || !p.Config.Index.Use || path == "" {

@@ -60,6 +60,8 @@ type Options struct {
 	FromCaches *atomic.Int64 // see Recorder
 	// Downloads, if not nil, is set if no node has offered the image, and this one has had to fetch some of it.
 	Downloads *atomic.Bool
+	// LaunchKey is the control.Record.Launch of the records.
+	LaunchKey string
 	// Checkpoint, if not nil, is made to follow the rendezvous, and then the shared download.
 	Checkpoint *Checkpoint
 }
@@ -171,7 +173,7 @@ func (j Options) rendezvousRecord(step, name string, began time.Time) control.Re
 	l, took := j.Launch, time.Since(began)
 	return control.Record{
 		ID: l.Job + "/" + shortKey("rendezvous "+j.Group), Job: l.Job, Step: step, Image: name, UID: int64(os.Geteuid()),
-		Asked: control.Mounted, Hosts: l.Nodes, WaitOnly: true, Began: began,
+		Asked: control.Mounted, Hosts: l.Nodes, WaitOnly: true, Began: began, Launch: j.LaunchKey,
 		State:     control.HostState{Host: l.Self, Phase: control.PhaseWaiting, Took: took},
 		StartWait: &control.StartWait{Spans: []control.Phase{{Name: control.PartRendezvous, End: took}}},
 	}
@@ -202,6 +204,7 @@ func (j Options) follow(l launch.Launch, records func() []control.Record) {
 func (j Options) recordsOf(m *agent.Member, fallback string) []control.Record {
 	records := m.Records()
 	for i := range records {
+		records[i].Launch = j.LaunchKey
 		if j.Own != nil {
 			records[i] = j.Own.addTo(records[i])
 		}
