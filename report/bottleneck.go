@@ -20,7 +20,7 @@ func (e explainer) bottleneck(seconds float64) (_ Delay, found bool) {
 	allLinks, sender := areLinksSlow(e.r.Hosts, seconds), slowSender(untilReady(e.r.Hosts), seconds)
 	switch paused, wasPaused := pausedAgent(e.r.Hosts, seconds); {
 	case wasPaused:
-		return pausedAgentDelay(paused), true
+		return e.pausedDelay(paused), true
 	case onDisk(writer.Work) >= enough*seconds:
 		return Delay{Kind: CauseDisk, Cause: slowDiskCause(writer.State.Host), Remedy: remedies[CauseDisk]}, true
 	case sender != "":
@@ -158,8 +158,9 @@ func pausedAgent(hosts []Host, seconds float64) (_ Host, found bool) {
 	return hosts[i], true
 }
 
-func pausedAgentDelay(h Host) Delay {
-	return Delay{Kind: causeAgent, Cause: "the agent of node " + h.Host + " did not run for a while" + aboutPause(h.Work), Remedy: remedies[causeAgent]}
+func (e explainer) pausedDelay(h Host) Delay {
+	cause := "the " + e.by.downloader() + " of node " + h.Host + " did not run for a while" + aboutPause(h.Work)
+	return Delay{Kind: causeAgent, Cause: cause, Remedy: e.by.aboutNode(causeAgent, h.Host)}
 }
 
 // aboutPause continues a sentence about a paused agent. A stalled disk can block all of its threads.

@@ -155,7 +155,7 @@ func (e explainer) start() (all []Delay) {
 		if seconds := phases[phase]; seconds >= min(delayShare*total, longestPhase) {
 			d := e.causeOf(phase, seconds)
 			if paused, found := pausedAgent(e.r.Hosts, seconds); found && d.Kind == CauseUnknown {
-				d = pausedAgentDelay(paused)
+				d = e.pausedDelay(paused)
 			}
 			// The writes are not timed by phase, so they must exceed what the other phases could account for.
 			if v := e.longest; d.Kind == CauseUnknown && onDisk(v.Work) >= total-enough*seconds {

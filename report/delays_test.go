@@ -284,3 +284,21 @@ func TestShortCommandDoesNotHideAnOutage(t *testing.T) {
 		t.Errorf("%+v, %v", all[0].Delays, err)
 	}
 }
+
+// Slurm suspends a job without agents for 12 s of its download.
+func TestSuspendedJobBlamesNeitherRegistryNorAgent(t *testing.T) {
+	c := control.Record{
+		ID: "a", Job: "slurm-1", Image: "localhost/app:1", Hosts: []string{"n1"}, Agentless: true, Asked: control.Mounted, Began: began,
+		State:     control.HostState{Host: "n1", Phase: control.PhaseDone, Took: second, Bytes: control.Sources{Origin: 20e6}},
+		StartWait: &control.StartWait{Spans: []control.Phase{{End: second}}},
+		Waits:     control.Waits{Reads: 14 * second, Origin: 14 * second, Work: control.Work{Paused: 12 * second}},
+	}
+	r, err := report.Of(c, []control.HostRecords{{Host: "n1", Records: []control.Record{c}}}, 0)
+	if err != nil {
+		t.Fatal(err)
+	}
+	d := r.Delays[0]
+	if text := r.Reads.Source + d.Cause; strings.Contains(text, "agent") || strings.Contains(text, "registry") || !strings.Contains(d.Remedy, "suspended") {
+		t.Errorf("%s: %+v", r.Reads.Source, d)
+	}
+}

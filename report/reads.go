@@ -17,8 +17,8 @@ type Reads struct {
 	Host        string  `json:"host"`
 	NodeSeconds float64 `json:"nodeSeconds"`
 	// Source names what the programs mostly waited for: "registry", "web server", "file system", "other nodes", "agent's cache",
-	// "seeds outside the job", "download of another job or step", "agent of node NAME", "disk of node NAME",
-	// "network link of node NAME" or "nodes' network links". It is "image's data" if that was
+	// "seeds outside the job", "download of another job or step", "agent of node NAME", "tasks of node NAME",
+	// "disk of node NAME", "network link of node NAME" or "nodes' network links". It is "image's data" if that was
 	// not measured. The first three end in " (through an earlier download)" if another job or step made the requests.
 	Source string `json:"source"`
 }
@@ -34,7 +34,6 @@ const (
 	sourceLink       = "network link of node "
 	sourceLinks      = "nodes' network links"
 	sourceDisk       = "disk of node "
-	sourcePaused     = "agent of node "
 	sourceUnknown    = "image's data"
 
 	throughEarlier = " (through an earlier download)"
@@ -85,7 +84,7 @@ func (e explainer) readSource() string {
 		e.waitedForOrigin(toExplain, e.hostsDuringReads(), func(v *visit) float64 { return (v.Waits.Origin + v.Waits.Following).Seconds() })
 	switch {
 	case wasPaused:
-		return sourcePaused + paused.Host
+		return e.by.downloader() + " of node " + paused.Host
 	case writer.Waits.Work.Write.Seconds() >= max(slowStart, r.Reads.Seconds*3/4): // other jobs' writes count too
 		return sourceDisk + writer.State.Host
 	case e.originWasDownForReads():
@@ -248,7 +247,7 @@ func (e explainer) reads() []Delay {
 		return []Delay{d}
 	}
 	if paused, found := pausedAgent(e.hostsDuringReads(), d.Seconds); found {
-		pause := pausedAgentDelay(paused)
+		pause := e.pausedDelay(paused)
 		d.Kind, d.Cause, d.Remedy = pause.Kind, "the job read files that had not arrived, and "+pause.Cause, pause.Remedy
 		return []Delay{d}
 	}

@@ -58,8 +58,20 @@ func (by route) aboutNode(cause Cause, node string) string {
 		return exclude + ", and ask the administrator to check its network link"
 	case CauseUnknown:
 		return "if it recurs, " + exclude + " and tell the administrator"
+	case causeAgent:
+		if by.agentless {
+			return "check whether the job was suspended, which counts as waiting; otherwise ask the administrator whether the node was swapping or its disk stalled"
+		}
 	}
 	return remedies[cause]
+}
+
+// downloader names what fetches the image on a node.
+func (by route) downloader() string {
+	if by.agentless {
+		return "tasks"
+	}
+	return "agent"
 }
 
 // exclude says how to keep a job off the nodes in a host list.

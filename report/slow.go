@@ -95,7 +95,7 @@ func slowHosts(r *Report, by route) []Slow {
 			continue
 		}
 		s := Slow{Host: h.Host, Factor: h.Took / typical.took, More: more, Always: h.Earlier.Always()}
-		if s.Cause, s.Why = why(h, byName, mid, more, originOf(r.Image)); s.Cause == CauseUnknown {
+		if s.Cause, s.Why = why(h, byName, mid, more, originOf(r.Image), by.downloader()); s.Cause == CauseUnknown {
 			s.Why += lostIn(h, all)
 		}
 		s.Remedy = by.aboutNode(s.Cause, s.Host)
@@ -198,7 +198,7 @@ const (
 //     Writing and waiting happen many at once, so a time is believed up to what the host took longer.
 //   - A low pace of pieces that were on their way, from all parents together and from each, is the host's own link, unless its processors were busy.
 //   - A parent that was late because it waited for the origin is not to blame.
-func why(h Host, hosts map[string]Host, mid worked, more float64, source string) (Cause, string) {
+func why(h Host, hosts map[string]Host, mid worked, more float64, source, downloader string) (Cause, string) {
 	w := workOf(h)
 	type found struct {
 		cause Cause
@@ -206,7 +206,7 @@ func why(h Host, hosts map[string]Host, mid worked, more float64, source string)
 		text  string
 	}
 	if w.paused-mid.paused >= enough*more { // whatever it was doing then looks slow
-		return causeAgent, fmt.Sprintf("its agent did not run for %.1f s%s", w.paused, aboutPause(h.Work))
+		return causeAgent, fmt.Sprintf("its %s did not run for %.1f s%s", downloader, w.paused, aboutPause(h.Work))
 	}
 	var list []found
 	if s := w.late - mid.late; s > 0 && len(h.Late) > 0 {

@@ -30,6 +30,7 @@ func (s *soloRecord) draft(part string) {
 
 // endCheckpoint is called after the start's own record, if any, has been saved. goesOn says that the caller has another way after an error.
 func (s *soloRecord) endCheckpoint(err error, goesOn bool) {
+	s.work.endStart()
 	switch wasCancelled := s.record.State.Over; {
 	case err == nil:
 		go s.Checkpoint.Stop()

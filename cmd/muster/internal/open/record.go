@@ -107,12 +107,11 @@ func (s *soloRecord) observe(o *image.Options, fromCaches *atomic.Int64) {
 		switch e.Kind {
 		case fetch.Started:
 			s.fetching.Start()
-		case fetch.Arrived:
-			s.work.written.Add(e.Range.Len())
 		case fetch.Ended:
 			s.fetching.Stop()
 		}
 		s.silence.observe(e)
+		s.work.observe(e)
 		if notifyCaller != nil {
 			notifyCaller(e)
 		}
@@ -173,10 +172,15 @@ func (s *soloRecord) unfinishedPart(lasted time.Duration) string {
 
 // waitAfter completes w for a start whose last span has followed some attempts, and has lasted until end.
 func (s *soloRecord) waitAfter(earlier sharingAttempts, w control.StartWait, part string, end time.Duration) *control.StartWait {
-	w.IdleNodes, w.Downtime = launch.Environment(os.Environ()).IdleNodes(), s.silence.Elapsed()
+	w.IdleNodes, w.Downtime = launch.Environment(os.Environ()).IdleNodes(), s.downtime()
 	w.Spans = append(slices.Clone(earlier.attempts), control.Phase{Name: part, Start: earlier.aloneFrom, End: end})
 	w.Resolving, w.Fetching, w.Failure = max(0, w.Resolving-earlier.aloneFrom), s.fetching.Elapsed(), earlier.failure
 	return &w
+}
+
+// downtime returns for how long requested data has not arrived, although this process was running.
+func (s *soloRecord) downtime() time.Duration {
+	return max(0, s.silence.Elapsed()-s.work.paused())
 }
 
 // endStart completes the record. part names the last span; if it is empty, reports divide that span into the phases of a start.
@@ -266,6 +270,6 @@ func (s *soloRecord) current(readWait time.Duration) []control.Record {
 	r.State.Bytes = control.Sources{Origin: fetched.OriginBytes, OriginRequests: fetched.OriginRequests}
 	r.Waits = control.Waits{Reads: readWait, Origin: readWait, Work: s.work.ofReads()}
 	w := *r.StartWait
-	r.StartWait, w.Downtime = &w, min(s.silence.Elapsed(), w.Downtime+readWait)
+	r.StartWait, w.Downtime = &w, min(s.downtime(), w.Downtime+readWait)
 	return []control.Record{r}
 }
