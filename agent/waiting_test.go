@@ -507,6 +507,27 @@ func (j *timedJob) reportOf(job string) *report.Report {
 	return r
 }
 
+// A node whose agent is down records its start by itself, with the revision that it would have sent.
+func TestRecordsOfACommandNameItsLaunch(t *testing.T) {
+	inVirtualTime(t, func(t *testing.T) {
+		j := newTimedJob(t, true)
+		j.request.Revision = "step 0"
+		j.runCommand(time.Minute)
+		_, hosts := j.records(control.RecordsRequest{Job: timedJobName})
+		var launches []string
+		for _, h := range hosts {
+			for _, r := range h.Records {
+				if len(r.StartWait.Spans) > 0 { // a node may go on to fetch for the others
+					launches = append(launches, r.Launch)
+				}
+			}
+		}
+		if want := slices.Repeat([]string{"step 0"}, len(j.nodes)); !slices.Equal(launches, want) {
+			t.Errorf("got %q, want %q", launches, want)
+		}
+	})
+}
+
 // Three jobs start on the same four nodes at once, and then all their reads wait for the same 20 s.
 func TestJobsDivideTheTimeOfTheirNodes(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T) {

@@ -141,6 +141,9 @@ func (e explainer) downtimeOfNodes() func(*visit) float64 {
 	}
 	return func(v *visit) float64 {
 		least := measured(v.Record).Downtime.Seconds()
+		if least < slowStart/2 { // too little to mention
+			return least
+		}
 		for _, other := range fetchers[v.State.Host] {
 			_, withoutOther := interval.Split([]span{v.activePeriod()}, []span{other.activePeriod()})
 			least = min(least, measured(other.Record).Downtime.Seconds()+length(withoutOther))

@@ -154,7 +154,8 @@ func (e explainer) start() (all []Delay) {
 	for _, phase := range slices.Sorted(maps.Keys(phases)) {
 		if seconds := phases[phase]; seconds >= min(delayShare*total, longestPhase) {
 			d := e.causeOf(phase, seconds)
-			if paused, found := pausedAgent(e.r.Hosts, seconds); found && d.Kind == CauseUnknown {
+			mayBePause := d.Kind == CauseUnknown || phase == phaseResolve // the other phases have considered it
+			if paused, found := pausedAgent(e.r.Hosts, seconds); found && mayBePause {
 				d = e.pausedDelay(paused)
 			}
 			// The writes are not timed by phase, so they must exceed what the other phases could account for.
@@ -211,7 +212,7 @@ func (e explainer) causeOf(phase string, seconds float64) Delay {
 	case phaseRequest:
 		return e.unexplained("before the agent of node %s got the request")
 	case control.PartSetup:
-		return e.unexplained("while node %s opened its cache and prepared the start")
+		return e.unexplained("while node %s prepared the start, before it asked for the image")
 	case control.PartLaterStep, control.PartSubsetStep:
 		if measured(e.longest.Record).LaterHelper.Seconds() >= enough*e.longest.laterSteps() {
 			return slowHelper(" in later steps")
@@ -254,15 +255,14 @@ const failedAgent = "agent did not provide it"
 func (e explainer) rendezvous(seconds float64) Delay {
 	node := e.longest.State.Host
 	cameLate := func(v *visit) bool { return time.Duration(v.start-e.longest.start).Seconds() >= enough*seconds }
-	heldUp, extraSetup := e.slowestToPrepare()
-	wasHeldUp := extraSetup >= enough*seconds
+	heldUp := e.slowToPrepare(seconds)
 	switch {
-	case wasHeldUp && heldUp.State.Host != node:
+	case heldUp != "" && heldUp != node:
 		return Delay{
-			Kind: causeLateNode, Cause: fmt.Sprintf("node %s waited for node %s, which was slow to prepare its start", node, heldUp.State.Host),
-			Remedy: e.by.aboutNode(CauseUnknown, heldUp.State.Host),
+			Kind: causeLateNode, Cause: fmt.Sprintf("node %s waited for node %s, which was slow to prepare its start", node, heldUp),
+			Remedy: e.by.aboutNode(CauseUnknown, heldUp),
 		}
-	case wasHeldUp && len(e.run) == 1:
+	case heldUp == node && len(e.run) == 1:
 		return Delay{
 			Kind: causeLateNode, Cause: fmt.Sprintf("node %s was slow to prepare its start, and then waited in vain for the job's other nodes", node),
 			Remedy: e.by.aboutNode(CauseUnknown, node),
@@ -287,15 +287,24 @@ func (e explainer) rendezvous(seconds float64) Delay {
 	return e.unexplained("while node %s met the step's other nodes")
 }
 
-// slowestToPrepare returns the visit of the same launch that had the longest setup, and by how many seconds that exceeded the shortest.
-func (e explainer) slowestToPrepare() (_ *visit, extra float64) {
+// slowToPrepare returns the node of the same launch whose setup explains a rendezvous of some seconds, or "". It must have come at about
+// the end of the other nodes' wait, or later: a firewall makes them wait in vain even for a node that came in time.
+func (e explainer) slowToPrepare(seconds float64) string {
 	inLaunch := slices.DeleteFunc(e.witnesses(), func(v *visit) bool {
 		isInOtherLaunch := v.Launch == "" || v.Launch != e.longest.Launch
 		return isInOtherLaunch && v.ID != e.longest.ID
 	})
 	bySetup := func(a, b *visit) int { return cmp.Compare(a.phases[control.PartSetup], b.phases[control.PartSetup]) }
-	slowest, quickest := slices.MaxFunc(inLaunch, bySetup), slices.MinFunc(inLaunch, bySetup)
-	return slowest, slowest.phases[control.PartSetup] - quickest.phases[control.PartSetup]
+	slowest, waiter := slices.MaxFunc(inLaunch, bySetup), e.longest
+	if slowest == waiter {
+		waiter = slices.MinFunc(inLaunch, bySetup)
+	}
+	extra := slowest.phases[control.PartSetup] - waiter.phases[control.PartSetup]
+	lateness := extra + time.Duration(slowest.start-waiter.start).Seconds()
+	if extra < enough*seconds || lateness < (1-noticeable)*waiter.phases[control.PartRendezvous] {
+		return ""
+	}
+	return slowest.State.Host
 }
 
 // unexplained says only when time passed. The format has a verb for the node.

@@ -298,12 +298,19 @@ func (v *visit) received() int64 { return v.State.Bytes.Peer + v.State.Bytes.Ori
 func runsOf(visits []*visit) (runs [][]*visit) {
 	var run []*visit
 	seen := map[string]bool{}
+	last := map[string]*visit{}
+	for _, v := range visits {
+		last[v.State.Host] = v
+	}
 	var released int64 // when the job had ended on all nodes of the run
 	for _, v := range visits {
 		if n := len(run); n > 0 {
 			isFull := len(seen) > 0 && len(seen) == run[0].Nodes
 			// A node whose agent was down has no visit in the run that it made fail.
-			beginsNext := v.start > released
+			// But a command releases the image when it ends, which may be before another node has asked for it.
+			isCommand, isRepeated := v.Launch != "" || v.WaitOnly, last[run[0].State.Host] != run[0]
+			mayBeLate := isCommand && !isRepeated
+			beginsNext := v.start > released && !mayBeLate
 			if seen[v.State.Host] || isFull || beginsNext || v.start-run[n-1].start > int64(runGap) {
 				runs, run, released = append(runs, run), nil, 0
 				clear(seen)

@@ -59,36 +59,34 @@ func charge(runs [][]*visit) {
 	chargeIdleNodes(runs)
 }
 
-// joinLaunches merges the runs into which one parallel command has split, as when a node was too late to share the image.
+// joinLaunches merges the runs into which one parallel command has split, as when a node was too slow to share the image. A run that has
+// begun after the first was ready stays apart: it may be that of a requeued job, or of a task farm's worker that nobody waits for.
 func joinLaunches(runs [][]*visit) (joined [][]*visit) {
 	type group struct {
-		index   int              // in joined
-		readyAt map[string]int64 // by node
+		index int   // in joined
+		until int64 // other runs may begin
 	}
-	latest := map[string]group{} // by launch
+	type launch struct{ job, key string }
+	latest := map[launch]group{}
 	for _, run := range slices.SortedStableFunc(slices.Values(runs), func(a, b []*visit) int { return cmp.Compare(a[0].start, b[0].start) }) {
 		i := slices.IndexFunc(run, func(v *visit) bool { return v.Launch != "" })
 		if i < 0 {
 			joined = append(joined, run)
 			continue
 		}
-		g, isKnown := latest[run[i].Launch]
-		startsAgain := func(v *visit) bool { // as after a requeue, or in a second mpirun
-			readyAt, wasReady := g.readyAt[v.State.Host]
-			return wasReady && v.start >= readyAt
-		}
-		if !isKnown || slices.ContainsFunc(run, startsAgain) {
-			g, joined = group{len(joined), map[string]int64{}}, append(joined, nil)
-			latest[run[i].Launch] = g
+		l := launch{run[i].Job, run[i].Launch}
+		g, isKnown := latest[l]
+		if !isKnown || run[0].start > g.until {
+			g, joined = group{len(joined), max(allReadyAt(run), run[0].start+int64(slowStart*time.Second))}, append(joined, nil)
+			latest[l] = g
 		}
 		joined[g.index] = append(joined[g.index], run...)
-		for _, v := range run {
-			if v.asked && v.isReady() {
-				g.readyAt[v.State.Host] = v.readyAt
-			}
-		}
 	}
 	return joined
+}
+
+func allReadyAt(run []*visit) int64 {
+	return slices.MaxFunc(run, func(a, b *visit) int { return cmp.Compare(a.readyAt, b.readyAt) }).readyAt
 }
 
 // chargeOwnWaits takes the shares that agents have recorded, because only they see all jobs of a node. It divides the other waits in the
@@ -148,7 +146,7 @@ func chargeIdleNodes(runs [][]*visit) {
 	occupied := map[allocation]map[string][]span{} // by job, without a node, and then by node
 	jobOf := func(v *visit) allocation { return allocation{job: v.payer(), uid: v.UID} }
 	for _, run := range runs {
-		allReady := slices.MaxFunc(run, func(a, b *visit) int { return cmp.Compare(a.readyAt, b.readyAt) }).readyAt
+		allReady := allReadyAt(run)
 		for _, v := range run {
 			job, node := jobOf(v), v.State.Host
 			if occupied[job] == nil {

@@ -413,7 +413,7 @@ func TestNodesOfALaunchWaitForEachOtherAcrossStages(t *testing.T) {
 		after        time.Duration
 		want         float64
 	}{
-		"same step": {"n2", "a", 0, 3 * 13}, "late node": {"n2", "a", time.Minute, 2*6 + 3*13},
+		"same step": {"n2", "a", 0, 3 * 13}, "a second later": {"n2", "a", second, 2*14 + 13}, "late node": {"n2", "a", time.Minute, 2*6 + 13},
 		"other step": {"n2", "b", 0, 2*6 + 13}, "later run": {"n1", "a", time.Minute, 2*6 + 13},
 	} {
 		all := []control.Record{
@@ -437,5 +437,45 @@ func TestNodesOfALaunchWaitForEachOtherAcrossStages(t *testing.T) {
 				t.Errorf("stage %s: %+v", r.Stage, r.Delays)
 			}
 		}
+	}
+}
+
+// A firewall makes three nodes wait 5 s for each other in vain. One of them has needed 2.6 s more for its setup, but has come in time.
+func TestSlowSetupDoesNotHideAFirewall(t *testing.T) {
+	var stages []control.Record
+	var hosts []control.HostRecords
+	for node, setup := range map[string]time.Duration{"n1": 0, "n2": 2600 * time.Millisecond, "n3": 0} {
+		c := control.Record{
+			ID: node, Job: "slurm-1", Image: "localhost/app:1", Hosts: []string{node}, Agentless: true, Asked: control.Mounted, Launch: "a", Began: began,
+			State:     control.HostState{Host: node, Phase: control.PhaseDone, Took: setup + 5*second},
+			StartWait: &control.StartWait{Spans: []control.Phase{{Name: control.PartSetup, End: setup}, {Name: control.PartRendezvous, Start: setup, End: setup + 5*second}}},
+		}
+		stages, hosts = append(stages, c), append(hosts, control.HostRecords{Host: node, Records: []control.Record{c}})
+	}
+	all, err := report.OfJob(stages, hosts, 0)
+	if err != nil || len(all) != 3 {
+		t.Fatal(all, err)
+	}
+	for _, r := range all {
+		if !strings.Contains(r.Delays[0].Remedy, "TCP ports") {
+			t.Errorf("%s: %+v", r.Stage, r.Delays)
+		}
+	}
+}
+
+// A command has ended on one node before the other has asked its agent for the image.
+func TestShortCommandIsOneStageOfAPeriod(t *testing.T) {
+	_, hosts := stageOf(2)
+	for i := range hosts {
+		c := &hosts[i].Records[0]
+		c.Launch, c.Nodes, c.Began, c.State.Took = "a", 2, began.Add(time.Duration(i)*3*second), second
+		c.StartWait = &control.StartWait{Spans: []control.Phase{{End: second}}, Released: 2 * second}
+	}
+	c := report.NewCollector(began.Add(-time.Hour))
+	for _, h := range hosts {
+		c.Add(h)
+	}
+	if p := c.Period(0); p.Stages != 1 || p.Incomplete != 0 {
+		t.Errorf("%+v", p)
 	}
 }

@@ -1,10 +1,6 @@
 package control
 
 import (
-	"crypto/sha256"
-	"encoding/hex"
-	"fmt"
-	"slices"
 	"context"
 	"strings"
 	"time"
@@ -44,7 +40,7 @@ type Record struct {
 	Share *WaitShare `json:"share,omitempty"`
 	// Step is the first of the job's steps that waited for the image, if known.
 	Step string `json:"step,omitempty"`
-	// Launch is equal on the nodes that start an image in one parallel command, even if they have ended up in different stages.
+	// Launch is the StageRequest.Revision of a parallel command. It is equal even on nodes that have ended up in different stages.
 	Launch string `json:"launch,omitempty"`
 	// Within is the scheduler's job that began the stage with 'muster stage'. Its report includes the stage.
 	Within string `json:"within,omitempty"`
@@ -52,12 +48,6 @@ type Record struct {
 	Agentless bool `json:"agentless,omitempty"`
 	// WaitOnly says that the nodes did not stage the image together. Those of the stage's nodes that did not wait have no record.
 	WaitOnly bool `json:"waitOnly,omitempty"`
-}
-
-// LaunchOf returns the Record.Launch for the StageRequest.Revision of a parallel command, and the names of its nodes.
-func LaunchOf(revision string, nodes []string) string {
-	sum := sha256.Sum256(fmt.Appendln(nil, revision, slices.Sorted(slices.Values(nodes))))
-	return hex.EncodeToString(sum[:8])
 }
 
 // Work is what a host's time went into until it was as ready as asked. The times overlap.

@@ -14,6 +14,7 @@ type Sample struct {
 	at                time.Time
 	busy, iowait, all float64 // the node's CPU seconds since boot
 	own               time.Duration
+	cores             int // that the process may use
 }
 
 // A Load holds shares of the CPU time of a period, from 0 to 1.
@@ -24,7 +25,7 @@ type Load struct {
 
 // Now takes a sample. Times that cannot be read are zero.
 func Now() Sample {
-	s := Sample{at: time.Now()}
+	s := Sample{at: time.Now(), cores: runtime.GOMAXPROCS(0)}
 	if proc, err := procfs.NewDefaultFS(); err == nil {
 		stat, _ := proc.Stat()
 		c := stat.CPUTotal // guest time is included in User and Nice
@@ -39,7 +40,7 @@ func Now() Sample {
 
 // Since returns the load between an earlier sample and s.
 func (s Sample) Since(earlier Sample) Load {
-	all, available := s.all-earlier.all, s.at.Sub(earlier.at).Seconds()*float64(runtime.GOMAXPROCS(0))
+	all, available := s.all-earlier.all, s.at.Sub(earlier.at).Seconds()*float64(earlier.cores) // a mount raises GOMAXPROCS for its blocked threads
 	return Load{
 		Busy: share(s.busy-earlier.busy, all), IOWait: share(s.iowait-earlier.iowait, all),
 		Own: share((s.own - earlier.own).Seconds(), available),

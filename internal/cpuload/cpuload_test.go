@@ -1,16 +1,14 @@
 package cpuload
 
 import (
-	"runtime"
 	"testing"
 	"time"
 )
 
 // A job has all it may use of a large node, which is otherwise idle.
 func TestAProcessCanBeBusyOnAnIdleNode(t *testing.T) {
-	cores := time.Duration(runtime.GOMAXPROCS(0))
-	before := Sample{at: time.Now(), busy: 100, iowait: 10, all: 1000, own: time.Second}
-	after := Sample{at: before.at.Add(10 * time.Second), busy: 120, iowait: 50, all: 1640, own: time.Second + 10*time.Second*cores}
+	before := Sample{at: time.Now(), busy: 100, iowait: 10, all: 1000, own: time.Second, cores: 2}
+	after := Sample{at: before.at.Add(10 * time.Second), busy: 120, iowait: 50, all: 1640, own: 21 * time.Second, cores: 8}
 	if got, want := after.Since(before), (Load{Busy: 20.0 / 640, IOWait: 40.0 / 640, Own: 1}); got != want {
 		t.Errorf("got %+v, want %+v", got, want)
 	}

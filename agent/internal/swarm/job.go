@@ -3,7 +3,6 @@ package swarm
 import (
 	"context"
 	"sync/atomic"
-	"time"
 
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/internal/swarm/history"
@@ -34,15 +33,15 @@ type Job struct {
 	startedBy string   // the peer that started the job; cleared when a local user requests the job; guarded by Swarm.mu
 	askers    []string // peers that may still need the job; see watchOwners; guarded by Swarm.mu
 
-	ctx        context.Context // ended by Unstage and by shutdown
-	cancel     context.CancelCauseFunc
-	finished   chan struct{}                 // closed when run has returned
-	release    func()                        // closes Session and indexes, once
-	ending     await.Mutex                   // held while the consumer releases the image
-	setup      atomic.Pointer[time.Duration] // the first resolve.Request.Setup of this node; the job's request may be a peer's
-	wasLeft    atomic.Bool                   // the holder of its lease has gone
-	ranOwnCopy atomic.Bool                   // see serveOwnCopy
-	stalled    atomic.Pointer[error]         // see Stalled
+	ctx           context.Context // ended by Unstage and by shutdown
+	cancel        context.CancelCauseFunc
+	finished      chan struct{}               // closed when run has returned
+	release       func()                      // closes Session and indexes, once
+	ending        await.Mutex                 // held while the consumer releases the image
+	beforeRequest atomic.Pointer[callersWait] // of this node's first caller; the job's request may be a peer's
+	wasLeft       atomic.Bool                 // the holder of its lease has gone
+	ranOwnCopy    atomic.Bool                 // see serveOwnCopy
+	stalled       atomic.Pointer[error]       // see Stalled
 
 	waiters     atomic.Int64 // calls of Stage on this node that have not returned
 	awaitsOwner atomic.Bool  // true while the job is blocked in awaitOwner

@@ -17,11 +17,14 @@ import (
 	"github.com/muster-hpc/muster/ztoc"
 )
 
+// leasePrefix separates the revisions of leases from those of other requests.
+const leasePrefix = "lease "
+
 // Lease stages an image for a process that opens it by itself. The job ends with the call, so a client that is killed
 // leaves nothing behind.
 func (sw *Swarm) Lease(ctx context.Context, c control.Caller, q control.StageRequest, send func(control.LeaseEvent) error) error {
 	q.UID, q.Here, q.NoMount, q.Announce, q.Ready = -1, true, true, false, control.Mounted
-	q.Revision = "lease " + q.Revision // never the job of a hook, whose mount must outlast the lease
+	q.Revision = leasePrefix + q.Revision // never the job of a hook, whose mount must outlast the lease
 	request, err := sw.RequestOf(ctx, c, q)
 	if err != nil {
 		sw.Log.Audit("refused", "image", q.Image, "caller", c.String(), "cause", err.Error())

@@ -2,6 +2,7 @@ package swarm
 
 import (
 	"cmp"
+	"strings"
 	"time"
 
 	"github.com/muster-hpc/muster/agent/control"
@@ -9,13 +10,16 @@ import (
 	"github.com/muster-hpc/muster/agent/internal/swarm/telemetry"
 )
 
+// A callersWait is what a command has waited before it sent its request.
+type callersWait struct{ setup, lookup time.Duration }
+
 // BeginWait records, for reports and metrics, that the sender of q is blocked on this node until the job is ready, has failed or has
 // ended. A caller that may give up earlier calls end.
 func (j *Job) BeginWait(q resolve.Request) (end func()) {
 	if q.Waited < 0 || q.Announced || q.Delegation != "" || !delaysAJob(q) {
 		return func() {}
 	}
-	j.setup.CompareAndSwap(nil, &q.Setup)
+	j.beforeRequest.CompareAndSwap(nil, &callersWait{q.Setup, q.Waited})
 	end = j.Progress.BeginWait(j.waiting, q.Step, q.Setup+q.Waited)
 	name := control.PartLaterStep
 	if len(q.Hosts) < len(j.Request().Hosts) {
@@ -64,11 +68,11 @@ func (j *Job) addWaits(r *control.Record) {
 		r.Share = j.Progress.Share(j.waiting)
 	}
 	if j.Request().Leased && len(r.StartWait.Spans) > 0 {
-		nameWaitBeforeLease(r.StartWait, *cmp.Or(j.setup.Load(), new(time.Duration)))
+		nameWaitBeforeLease(r.StartWait, *cmp.Or(j.beforeRequest.Load(), new(callersWait)))
 	}
 	s, q := &r.State, j.Request()
 	if q.Leased && len(q.Hosts) > 1 {
-		r.Launch = control.LaunchOf(q.Revision, q.Names())
+		r.Launch = strings.TrimPrefix(q.Revision, leasePrefix)
 	}
 	r.StartWait.IdleNodes, r.StartWait.CredentialHelper = q.IdleNodes, q.CredentialHelper
 	r.StartWait.SharedDir = q.OwnFiles && !q.Leased && !j.traits().Member
@@ -96,11 +100,11 @@ func (j *Job) addWaits(r *control.Record) {
 }
 
 // nameWaitBeforeLease splits the caller's setup off the first span, and then its own lookup of the tag, which lasted until the job began.
-// If a peer has begun the job, the setup may end later than that.
-func nameWaitBeforeLease(w *control.StartWait, setupTook time.Duration) {
+// If a peer has begun the job, they may end later than that.
+func nameWaitBeforeLease(w *control.StartWait, before callersWait) {
 	first := w.Spans[0]
-	setup := control.Phase{Name: control.PartSetup, Start: first.Start, End: min(first.Start+setupTook, first.End)}
-	lookup := control.Phase{Name: control.PartResolve, Start: setup.End, End: max(setup.End, 0)}
+	setup := control.Phase{Name: control.PartSetup, Start: first.Start, End: min(first.Start+before.setup, first.End)}
+	lookup := control.Phase{Name: control.PartResolve, Start: setup.End, End: max(min(setup.End+before.lookup, first.End), 0)}
 	if lookup.End > first.Start {
 		w.Spans[0].Start = lookup.End
 		w.Spans, w.Resolving = append([]control.Phase{setup, lookup}, w.Spans...), w.Resolving+lookup.End-lookup.Start

@@ -142,7 +142,7 @@ func (p Opener) open(ctx context.Context, l *launch.Launch, name string, ref ori
 	s.gather()
 	p.solo.endSetup()
 	if p.solo != nil {
-		p.solo.record.Launch = s.launchKey()
+		p.solo.record.Launch = s.launchKey
 	}
 	img, leave, err = s.open(ctx)
 	if err != nil {

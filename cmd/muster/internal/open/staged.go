@@ -41,6 +41,7 @@ type start struct {
 	last                origin.Image     // the version that this node has cached, if any
 	stepWait, imageWait marker           // see facts
 	lastAdvice          string           // the text of imageWait
+	launchKey           string           // for control.Record.Launch; later starts have none, because nodes drift apart
 
 	downloadsWithTasks bool // see jobswarm.Options.Downloads
 
@@ -81,6 +82,9 @@ func (s *start) gather() {
 	s.earlierStarts = countStart(cache, l.Instance+" "+groupOf(l, ref, s.options.Platform, s.version))
 	// A script may start its first container on all nodes and the rest on one, so later starts have markers of their own.
 	isLater := s.earlierStarts > 0
+	if !isLater {
+		s.launchKey = revisionOf(l, ref, s.options.Platform, s.version)
+	}
 	scope := fmt.Sprintln(groupOf(launch.Launch{}, ref, s.options.Platform, s.version), isLater)
 	if s.StagedOnly { // no process stays to join in the background, which would clear the marker
 		scope += fmt.Sprintln(l.Job, l.Nodes)
@@ -95,14 +99,6 @@ func (s *start) gather() {
 		s.last, _ = cachedVersion(ref, s.options)
 		s.cached = hasLayers(cache, s.last) && !s.StagedOnly
 	}
-}
-
-// launchKey returns the value for control.Record.Launch. Later starts have none, because nodes drift apart.
-func (s *start) launchKey() string {
-	if len(s.launch.Nodes) == 0 || s.earlierStarts > 0 {
-		return ""
-	}
-	return control.LaunchOf(revisionOf(s.launch, s.ref, s.options.Platform, s.version), s.launch.Nodes)
 }
 
 // SharesFile reports whether a job on a single node is to get an image file from the node's agent.

@@ -38,8 +38,8 @@ func (s *start) fromTasks(ctx context.Context, way route) (*image.Image, func(),
 	}
 	j := jobswarm.Options{
 		Launch: l, Group: groupOf(l, s.ref, o.Platform, s.version), Networks: s.Config.Network.Data, Member: member, Cached: s.last.Layers,
-		FromCaches: s.fromCaches, LaunchKey: s.launchKey(),
-		Brief:      s.stepWaited && s.ref.IsLocal(), // giving up too early does little harm there
+		FromCaches: s.fromCaches, LaunchKey: s.launchKey,
+		Brief: s.stepWaited && s.ref.IsLocal(), // giving up too early does little harm there
 	}
 	if s.solo != nil {
 		j.Checkpoint = s.solo.Checkpoint
