@@ -59,6 +59,9 @@ func charge(runs [][]*visit) {
 	chargeIdleNodes(runs)
 }
 
+// launchSpread is the time within which the nodes of a parallel command begin, unless they are late.
+const launchSpread = int64(slowStart * time.Second)
+
 // joinLaunches merges the runs into which one parallel command has split, as when a node was too slow to share the image. A run that has
 // begun after the first was ready stays apart: it may be that of a requeued job, or of a task farm's worker that nobody waits for.
 func joinLaunches(runs [][]*visit) (joined [][]*visit) {
@@ -77,7 +80,7 @@ func joinLaunches(runs [][]*visit) (joined [][]*visit) {
 		l := launch{run[i].Job, run[i].Launch}
 		g, isKnown := latest[l]
 		if !isKnown || run[0].start > g.until {
-			g, joined = group{len(joined), max(allReadyAt(run), run[0].start+int64(slowStart*time.Second))}, append(joined, nil)
+			g, joined = group{len(joined), max(allReadyAt(run), run[0].start+launchSpread)}, append(joined, nil)
 			latest[l] = g
 		}
 		joined[g.index] = append(joined[g.index], run...)
@@ -117,12 +120,17 @@ func chargeWaitsForPeers(runs [][]*visit) {
 			blocked = append(blocked, shared...)
 		}
 		blocked = interval.Union(blocked)
+		launched := allReadyAt(slices.DeleteFunc(slices.Clone(run), func(v *visit) bool { return v.start > run[0].start+launchSpread }))
 		for _, v := range run {
 			a := v.allocation()
 			paid[a] += v.cost.start
 			idle[v] = new(timeshare.Account)
-			if v.asked && v.isReady() && v.released > v.start {
-				present, _ := interval.Split(blocked, []span{{Start: v.start, End: v.released}})
+			until := v.released
+			if v.Launch != "" { // a command releases the image when it ends, but its step keeps the node
+				until = max(until, launched)
+			}
+			if v.asked && v.isReady() && until > v.start {
+				present, _ := interval.Split(blocked, []span{{Start: v.start, End: until}})
 				jobs.claim(a, idle[v], present, counted[a])
 			}
 		}

@@ -479,3 +479,17 @@ func TestShortCommandIsOneStageOfAPeriod(t *testing.T) {
 		t.Errorf("%+v", p)
 	}
 }
+
+// A short command has ended on one node after 2 s. The step lasts until the other, which takes 18 s for the image, has run it too.
+func TestNodeWhoseCommandHasEndedWaitsForItsStep(t *testing.T) {
+	stage, hosts := stageOf(2)
+	for i, took := range []time.Duration{second, 18 * second} {
+		c := &hosts[i].Records[0]
+		c.Launch, c.Began, c.State.Took = "a", began, took
+		c.StartWait = &control.StartWait{Spans: []control.Phase{{End: took}}, Released: took + second}
+	}
+	r, err := report.Of(stage, hosts, 0)
+	if err != nil || math.Abs(r.Waiting-2*18) > 0.01 {
+		t.Errorf("%+v, %v", r, err)
+	}
+}
