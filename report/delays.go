@@ -154,11 +154,12 @@ func (e explainer) start() (all []Delay) {
 	for _, phase := range slices.Sorted(maps.Keys(phases)) {
 		if seconds := phases[phase]; seconds >= min(delayShare*total, longestPhase) {
 			d := e.causeOf(phase, seconds)
-			mayBePause := d.Kind == CauseUnknown || phase == phaseResolve // the other phases have considered it
+			// Pauses and writes are not timed by phase, so they must exceed what the other phases could account for.
+			wasPausedInLookup := phase == phaseResolve && e.longest.Work.Paused.Seconds() >= total-enough*seconds
+			mayBePause := d.Kind == CauseUnknown || wasPausedInLookup
 			if paused, found := pausedAgent(e.r.Hosts, seconds); found && mayBePause {
 				d = e.pausedDelay(paused)
 			}
-			// The writes are not timed by phase, so they must exceed what the other phases could account for.
 			if v := e.longest; d.Kind == CauseUnknown && onDisk(v.Work) >= total-enough*seconds {
 				d = Delay{Kind: CauseDisk, Cause: slowDiskCause(v.State.Host), Remedy: remedies[CauseDisk]}
 			}
@@ -302,6 +303,13 @@ func (e explainer) slowToPrepare(seconds float64) string {
 	extra := slowest.phases[control.PartSetup] - waiter.phases[control.PartSetup]
 	lateness := extra + time.Duration(slowest.start-waiter.start).Seconds()
 	if extra < enough*seconds || lateness < (1-noticeable)*waiter.phases[control.PartRendezvous] {
+		return ""
+	}
+	missedEachOther := slices.ContainsFunc(inLaunch, func(v *visit) bool {
+		wasPunctual := v.phases[control.PartSetup]-waiter.phases[control.PartSetup] < enough*extra
+		return wasPunctual && v.ID != waiter.ID && v.State.Host != waiter.State.Host && v.phases[control.PartRendezvous] > 0
+	})
+	if missedEachOther {
 		return ""
 	}
 	return slowest.State.Host

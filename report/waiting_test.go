@@ -440,11 +440,16 @@ func TestNodesOfALaunchWaitForEachOtherAcrossStages(t *testing.T) {
 	}
 }
 
-// A firewall makes three nodes wait 5 s for each other in vain. One of them has needed 2.6 s more for its setup, but has come in time.
+// A firewall makes three nodes wait 5 s for each other in vain. One of them has needed longer for its setup.
 func TestSlowSetupDoesNotHideAFirewall(t *testing.T) {
+	t.Run("in time", func(t *testing.T) { testFirewallBesideSetup(t, 2600*time.Millisecond) })
+	t.Run("too late", func(t *testing.T) { testFirewallBesideSetup(t, 7*second) })
+}
+
+func testFirewallBesideSetup(t *testing.T, slowSetup time.Duration) {
 	var stages []control.Record
 	var hosts []control.HostRecords
-	for node, setup := range map[string]time.Duration{"n1": 0, "n2": 2600 * time.Millisecond, "n3": 0} {
+	for node, setup := range map[string]time.Duration{"n1": 0, "n2": slowSetup, "n3": 0} {
 		c := control.Record{
 			ID: node, Job: "slurm-1", Image: "localhost/app:1", Hosts: []string{node}, Agentless: true, Asked: control.Mounted, Launch: "a", Began: began,
 			State:     control.HostState{Host: node, Phase: control.PhaseDone, Took: setup + 5*second},
@@ -457,7 +462,7 @@ func TestSlowSetupDoesNotHideAFirewall(t *testing.T) {
 		t.Fatal(all, err)
 	}
 	for _, r := range all {
-		if !strings.Contains(r.Delays[0].Remedy, "TCP ports") {
+		if !strings.Contains(fmt.Sprint(r.Delays), "TCP ports") {
 			t.Errorf("%s: %+v", r.Stage, r.Delays)
 		}
 	}

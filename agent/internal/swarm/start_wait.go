@@ -71,7 +71,7 @@ func (j *Job) addWaits(r *control.Record) {
 		nameWaitBeforeLease(r.StartWait, *cmp.Or(j.beforeRequest.Load(), new(callersWait)))
 	}
 	s, q := &r.State, j.Request()
-	if q.Leased && len(q.Hosts) > 1 {
+	if isOfStep := q.Leased || r.Step != ""; isOfStep && len(q.Hosts) > 1 {
 		r.Launch = strings.TrimPrefix(q.Revision, leasePrefix)
 	}
 	r.StartWait.IdleNodes, r.StartWait.CredentialHelper = q.IdleNodes, q.CredentialHelper
