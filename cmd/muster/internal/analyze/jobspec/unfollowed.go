@@ -174,6 +174,6 @@ func (r *scriptReader) noteUnfollowed() {
 		r.job.note(fmt.Sprintf("Line %d: the assignment to $%.40s is assumed to happen.", r.shell.doubts.decisive[name], name))
 	}
 	if len(r.scripts) > 0 {
-		r.job.skip("Other scripts are not read, so containers that they start are not counted: %.200s.", strings.Join(r.scripts, ", "))
+		r.job.skip("Other scripts are not read, so their variables are ignored, and containers that they start are not counted: %.200s.", strings.Join(r.scripts, ", "))
 	}
 }
