@@ -4,6 +4,7 @@ import (
 	"crypto/rand"
 	"fmt"
 	"io"
+	"os"
 
 	"github.com/muster-hpc/muster/agent/store"
 )
@@ -15,8 +16,11 @@ type marker struct {
 	key   string
 }
 
+var hostname = os.Hostname
+
 func newMarker(cache *store.Store, name ...any) marker {
-	return marker{cache, store.Key(fmt.Sprintln(name...))}
+	node, _ := hostname() // nodes may share the cache
+	return marker{cache, store.Key(node + "\n" + fmt.Sprintln(name...))}
 }
 
 func (m marker) isSet() bool { return m.cache.Has(store.KindRef, m.key) }

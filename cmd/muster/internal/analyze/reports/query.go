@@ -179,7 +179,7 @@ func (q Query) find(ctx context.Context, job string) ([]recordedJob, error) {
 		return nil, cause
 	case noAgent:
 		return nil, control.Errorf(control.CodeNoAgent, "job %s: your home directory has no record of it, and %v; "+
-			"if the cluster has agents, run this on one of the job's nodes or on the controller; without them, a fast start on one node leaves no record", job, cause)
+			"if the cluster has agents, run this on one of the job's nodes or on the controller; without them, a fast start on one node leaves no record, nor does a command that the wrapper leaves to Apptainer", job, cause)
 	}
 	return nil, err
 }
