@@ -154,12 +154,10 @@ func (e explainer) start() (all []Delay) {
 	for _, phase := range slices.Sorted(maps.Keys(phases)) {
 		if seconds := phases[phase]; seconds >= min(delayShare*total, longestPhase) {
 			d := e.causeOf(phase, seconds)
-			// Pauses and writes are not timed by phase, so they must exceed what the other phases could account for.
-			wasPausedInLookup := phase == phaseResolve && e.longest.Work.Paused.Seconds() >= total-enough*seconds
-			mayBePause := d.Kind == CauseUnknown || wasPausedInLookup
-			if paused, found := pausedAgent(e.r.Hosts, seconds); found && mayBePause {
+			if paused, found := pausedAgent(e.r.Hosts, seconds); found && d.Kind == CauseUnknown {
 				d = e.pausedDelay(paused)
 			}
+			// The writes are not timed by phase, so they must exceed what the other phases could account for.
 			if v := e.longest; d.Kind == CauseUnknown && onDisk(v.Work) >= total-enough*seconds {
 				d = Delay{Kind: CauseDisk, Cause: slowDiskCause(v.State.Host), Remedy: remedies[CauseDisk]}
 			}
@@ -306,8 +304,8 @@ func (e explainer) slowToPrepare(seconds float64) string {
 		return ""
 	}
 	missedEachOther := slices.ContainsFunc(inLaunch, func(v *visit) bool {
-		wasPunctual := v.phases[control.PartSetup]-waiter.phases[control.PartSetup] < enough*extra
-		return wasPunctual && v.ID != waiter.ID && v.State.Host != waiter.State.Host && v.phases[control.PartRendezvous] > 0
+		both, _ := interval.Split([]span{v.rendezvous()}, []span{waiter.rendezvous()})
+		return v.ID != waiter.ID && v.State.Host != waiter.State.Host && length(both) >= enough*seconds
 	})
 	if missedEachOther {
 		return ""
@@ -342,7 +340,7 @@ func (e explainer) resolving(seconds float64) Delay {
 		return Delay{Kind: CauseOrigin, Cause: fmt.Sprintf("attempts failed (%.300s)", retried.failure.Text), Remedy: e.slowOriginRemedy()}
 	case slices.ContainsFunc(e.run, func(v *visit) bool { return v.State.Offline }):
 		return Delay{Kind: CauseOrigin, Cause: "the registry was unavailable or too slow, so the version that was resolved before was started", Remedy: slowSourceRemedy(source)}
-	case e.most(func(v *visit) float64 { return measured(v.Record).Resolving.Seconds() }) < enough*seconds:
+	case e.most(func(v *visit) float64 { return (measured(v.Record).Resolving - v.Work.Paused).Seconds() }) < enough*seconds:
 		d := e.unexplained("while node %s waited for the image to be resolved")
 		if len(e.run) > 1 { // another node may have held it up
 			d.Cause = "unexplained, while the nodes waited for the image to be resolved"

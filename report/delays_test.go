@@ -302,3 +302,17 @@ func TestSuspendedJobBlamesNeitherRegistryNorAgent(t *testing.T) {
 		t.Errorf("%s: %+v", r.Reads.Source, d)
 	}
 }
+
+// A command is suspended for 6 s of its lookup, and then downloads for 5 s.
+func TestPauseInALookupIsNoSlowRegistry(t *testing.T) {
+	c := control.Record{
+		ID: "a", Job: "slurm-1", Image: "localhost/app:1", Hosts: []string{"n1"}, Agentless: true, Asked: control.Mounted, Began: began,
+		State:     control.HostState{Host: "n1", Phase: control.PhaseDone, Took: 11 * second},
+		StartWait: &control.StartWait{Spans: []control.Phase{{Name: control.PartResolve, End: 6 * second}, {Name: control.PartDownload, Start: 6 * second, End: 11 * second}}, Resolving: 6 * second},
+		Work:      control.Work{Paused: 6 * second},
+	}
+	r, err := report.Of(c, []control.HostRecords{{Host: "n1", Records: []control.Record{c}}}, 0)
+	if err != nil || !strings.Contains(r.Delays[0].Cause, "did not run") || slices.ContainsFunc(r.Delays, func(d report.Delay) bool { return d.Kind == report.CauseOrigin }) {
+		t.Errorf("%+v, %v", r, err)
+	}
+}

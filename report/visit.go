@@ -117,6 +117,12 @@ func (v *visit) takeShare() {
 	}
 }
 
+// rendezvous returns about when a visit was waiting to meet other nodes.
+func (v *visit) rendezvous() span {
+	start := v.start + int64(v.phases[control.PartSetup]*float64(time.Second))
+	return span{Start: start, End: start + int64(v.phases[control.PartRendezvous]*float64(time.Second))}
+}
+
 // activePeriod returns about when a visit was waiting, for its start and in reads.
 func (v *visit) activePeriod() span {
 	return span{Start: v.start, End: v.readyAt + int64(min(max(v.Waits.Reads, 0), maxOffset))}

@@ -440,30 +440,33 @@ func TestNodesOfALaunchWaitForEachOtherAcrossStages(t *testing.T) {
 	}
 }
 
-// A firewall makes three nodes wait 5 s for each other in vain. One of them has needed longer for its setup.
-func TestSlowSetupDoesNotHideAFirewall(t *testing.T) {
-	t.Run("in time", func(t *testing.T) { testFirewallBesideSetup(t, 2600*time.Millisecond) })
-	t.Run("too late", func(t *testing.T) { testFirewallBesideSetup(t, 7*second) })
-}
-
-func testFirewallBesideSetup(t *testing.T, slowSetup time.Duration) {
-	var stages []control.Record
-	var hosts []control.HostRecords
-	for node, setup := range map[string]time.Duration{"n1": 0, "n2": slowSetup, "n3": 0} {
-		c := control.Record{
-			ID: node, Job: "slurm-1", Image: "localhost/app:1", Hosts: []string{node}, Agentless: true, Asked: control.Mounted, Launch: "a", Began: began,
-			State:     control.HostState{Host: node, Phase: control.PhaseDone, Took: setup + 5*second},
-			StartWait: &control.StartWait{Spans: []control.Phase{{Name: control.PartSetup, End: setup}, {Name: control.PartRendezvous, Start: setup, End: setup + 5*second}}},
+// Three nodes each wait 5 s for the others in vain. Two that were waiting at once have been kept apart by a firewall.
+func TestSlowSetupIsToldFromAFirewall(t *testing.T) {
+	for name, c := range map[string]struct {
+		setups     []time.Duration
+		isFirewall bool
+	}{
+		"one is slow":     {[]time.Duration{0, 2600 * time.Millisecond, 0}, true},
+		"one is too late": {[]time.Duration{0, 7 * second, 0}, true},
+		"two are late":    {[]time.Duration{0, 7 * second, 20 * second}, false},
+	} {
+		var stages []control.Record
+		var hosts []control.HostRecords
+		for i, setup := range c.setups {
+			node, met := fmt.Sprint("n", i), setup+5*second
+			r := control.Record{
+				ID: node, Job: "slurm-1", Image: "localhost/app:1", Hosts: []string{node}, Agentless: true, Asked: control.Mounted, Launch: "a", Began: began,
+				State:     control.HostState{Host: node, Phase: control.PhaseDone, Took: met},
+				StartWait: &control.StartWait{Spans: []control.Phase{{Name: control.PartSetup, End: setup}, {Name: control.PartRendezvous, Start: setup, End: met}}},
+			}
+			stages, hosts = append(stages, r), append(hosts, control.HostRecords{Host: node, Records: []control.Record{r}})
 		}
-		stages, hosts = append(stages, c), append(hosts, control.HostRecords{Host: node, Records: []control.Record{c}})
-	}
-	all, err := report.OfJob(stages, hosts, 0)
-	if err != nil || len(all) != 3 {
-		t.Fatal(all, err)
-	}
-	for _, r := range all {
-		if !strings.Contains(fmt.Sprint(r.Delays), "TCP ports") {
-			t.Errorf("%s: %+v", r.Stage, r.Delays)
+		all, err := report.OfJob(stages, hosts, 0)
+		if err != nil || len(all) != 3 {
+			t.Fatal(all, err)
+		}
+		if delays := fmt.Sprint(all[0].Delays); strings.Contains(delays, "TCP ports") != c.isFirewall {
+			t.Errorf("%s: %s", name, delays)
 		}
 	}
 }

@@ -40,7 +40,8 @@ type Record struct {
 	Share *WaitShare `json:"share,omitempty"`
 	// Step is the first of the job's steps that waited for the image, if known.
 	Step string `json:"step,omitempty"`
-	// Launch is the StageRequest.Revision of a parallel command or step. It is equal even on nodes that have ended up in different stages.
+	// Launch is equal on the nodes of a parallel command or step, even if they have ended up in different stages. For a command, it is
+	// the StageRequest.Revision.
 	Launch string `json:"launch,omitempty"`
 	// Within is the scheduler's job that began the stage with 'muster stage'. Its report includes the stage.
 	Within string `json:"within,omitempty"`

@@ -71,9 +71,7 @@ func (j *Job) addWaits(r *control.Record) {
 		nameWaitBeforeLease(r.StartWait, *cmp.Or(j.beforeRequest.Load(), new(callersWait)))
 	}
 	s, q := &r.State, j.Request()
-	if isOfStep := q.Leased || r.Step != ""; isOfStep && len(q.Hosts) > 1 {
-		r.Launch = strings.TrimPrefix(q.Revision, leasePrefix)
-	}
+	r.Launch = launchOf(q, r.Step)
 	r.StartWait.IdleNodes, r.StartWait.CredentialHelper = q.IdleNodes, q.CredentialHelper
 	r.StartWait.SharedDir = q.OwnFiles && !q.Leased && !j.traits().Member
 	if w := r.StartWait; q.ForCopy && s.Phase != control.PhaseFailed {
@@ -97,6 +95,19 @@ func (j *Job) addWaits(r *control.Record) {
 		return
 	}
 	s.Phase, s.Error, s.Code = control.PhaseDone, "", 0
+}
+
+// launchOf returns the control.Record.Launch of a request. Several steps may use one revision of an image file.
+func launchOf(q resolve.Request, step string) string {
+	switch {
+	case len(q.Hosts) < 2 || q.Revision == "":
+		return ""
+	case q.Leased:
+		return strings.TrimPrefix(q.Revision, leasePrefix)
+	case step != "":
+		return q.Revision + " in step " + step
+	}
+	return ""
 }
 
 // nameWaitBeforeLease splits the caller's setup off the first span, and then its own lookup of the tag, which lasted until the job began.

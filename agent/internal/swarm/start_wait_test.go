@@ -6,6 +6,8 @@ import (
 	"time"
 
 	"github.com/muster-hpc/muster/agent/control"
+	"github.com/muster-hpc/muster/agent/internal/swarm/resolve"
+	"github.com/muster-hpc/muster/peer"
 )
 
 func TestWaitBeforeALeaseIsNotTheDownload(t *testing.T) {
@@ -30,5 +32,13 @@ func TestWaitBeforeALeaseIsNotTheDownload(t *testing.T) {
 		if !maps.Equal(got, c.want) || w.Resolving != c.want[lookup] {
 			t.Errorf("%s: got %v with %v of resolving, want %v", name, got, w.Resolving, c.want)
 		}
+	}
+}
+
+func TestStepsWithOneImageFileAreDifferentLaunches(t *testing.T) {
+	var q resolve.Request
+	q.Revision, q.Hosts = "size and times", []peer.Host{{Name: "n1"}, {Name: "n2"}}
+	if a, b := launchOf(q, "0"), launchOf(q, "1"); a == "" || a == b {
+		t.Errorf("the launches are %q and %q", a, b)
 	}
 }
