@@ -335,6 +335,11 @@ func (e explainer) resolving(seconds float64) Delay {
 	source := originOf(e.r.Image)
 	smallLayers := e.most(func(v *visit) float64 { p, _ := v.State.Part("small layers"); return (p.End - p.Start).Seconds() })
 	retried := slices.MaxFunc(e.witnesses(), func(a, b *visit) int { return cmp.Compare(measured(a.Record).FailedAt, measured(b.Record).FailedAt) })
+	// A resolver also writes to its cache, and that time is part of what it has measured.
+	stalled := slices.IndexFunc(e.witnesses(), func(v *visit) bool {
+		wroteSlowly := onDisk(v.Work) >= enough*seconds && rate(v.Work.Written, onDisk(v.Work)) < slowestIndexing
+		return wroteSlowly && measured(v.Record).Resolving.Seconds() >= enough*seconds
+	})
 	switch {
 	case measured(retried.Record).FailedAt.Seconds() >= enough*seconds:
 		return Delay{Kind: CauseOrigin, Cause: fmt.Sprintf("attempts failed (%.300s)", retried.failure.Text), Remedy: e.slowOriginRemedy()}
@@ -345,6 +350,11 @@ func (e explainer) resolving(seconds float64) Delay {
 		if len(e.run) > 1 { // another node may have held it up
 			d.Cause = "unexplained, while the nodes waited for the image to be resolved"
 		}
+		return d
+	case stalled >= 0:
+		d := e.unexplained("while node %s waited for the image to be resolved")
+		d.Cause += "; during the start, " + slowDiskCause(e.witnesses()[stalled].State.Host)
+		d.Remedy = remedies[CauseDisk]
 		return d
 	case isFile(e.r.Image):
 		return Delay{Kind: CauseOrigin, Cause: "the image was slow to list or read", Remedy: slowSourceRemedy(source) + ", or use a registry"}

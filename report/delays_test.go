@@ -316,3 +316,45 @@ func TestPauseInALookupIsNoSlowRegistry(t *testing.T) {
 		t.Errorf("%+v, %v", r, err)
 	}
 }
+
+// Resolving takes 4 s, in which the node's disk is busy for 3 s: stalled, or with another job's fast download.
+func TestStalledDiskInALookupIsNoSlowRegistry(t *testing.T) {
+	for written, isRegistry := range map[int64]bool{8e6: false, 3e9: true} {
+		c := control.Record{
+			ID: "a", Job: "slurm-1", Image: "localhost/app:1", Hosts: []string{"n1"}, Asked: control.Mounted, Began: began,
+			State:     control.HostState{Host: "n1", Phase: control.PhaseDone, Took: 4 * second},
+			StartWait: &control.StartWait{Spans: []control.Phase{{Name: control.PartResolve, End: 4 * second}}, Resolving: 4 * second},
+			Work:      control.Work{Write: 3 * second, Written: written},
+		}
+		r, err := report.Of(c, []control.HostRecords{{Host: "n1", Records: []control.Record{c}}}, 0)
+		if err != nil {
+			t.Fatal(err)
+		}
+		if d := r.Delays[0]; (d.Kind == report.CauseOrigin) != isRegistry || strings.Contains(d.Cause, "write to its disk") == isRegistry {
+			t.Errorf("with %d bytes written: %+v", written, d)
+		}
+	}
+}
+
+// Two tasks of an array share a cache under different host names. One downloads an image that has no index, and the other waits for it.
+func TestTaskThatFetchedNothingHasWaitedForAMissingIndex(t *testing.T) {
+	var stages []control.Record
+	var hosts []control.HostRecords
+	for _, node := range []string{"n1", "n2"} {
+		c := control.Record{
+			ID: node, Job: "slurm-" + node, Image: "localhost/app:1", Hosts: []string{node}, Agentless: true, Asked: control.Mounted, Began: began,
+			State: control.HostState{Host: node, Phase: control.PhaseDone, Took: 8 * second, Phases: []control.Phase{
+				{Name: control.PointResolved, End: second / 10}, {Name: control.PointIndexed, End: 8 * second},
+			}},
+			StartWait: &control.StartWait{Spans: []control.Phase{{End: 8 * second}}},
+		}
+		if node == "n1" {
+			c.State.Bytes.Origin, c.StartWait.Unindexed, c.StartWait.Fetching = 56e6, c.Image, 7*second
+		}
+		stages, hosts = append(stages, c), append(hosts, control.HostRecords{Host: node, Records: []control.Record{c}})
+	}
+	all, err := report.OfJob(stages, hosts, 0)
+	if err != nil || !strings.Contains(all[1].Delays[0].Remedy, "muster index push") {
+		t.Errorf("%+v, %v", all[1].Delays, err)
+	}
+}

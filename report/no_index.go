@@ -6,11 +6,12 @@ import (
 	"strings"
 )
 
-// indexers returns the visits that may have built the run's layer indexes. Without agents, one task of a node builds them, and the
-// others only find them in the cache after waiting for it.
+// indexers returns the visits that may have built the run's layer indexes. Without agents, one task builds them, and the
+// others that use its cache only find them there after waiting for it.
 func (e explainer) indexers() []*visit {
 	return slices.DeleteFunc(e.witnesses(), func(v *visit) bool {
-		sharesCache := v.Agentless && e.longest.Agentless && v.State.Host == e.longest.State.Host
+		mayShareCache := v.State.Host == e.longest.State.Host || e.longest.received() == 0
+		sharesCache := v.Agentless && e.longest.Agentless && mayShareCache
 		return v.ID != e.longest.ID && !sharesCache
 	})
 }

@@ -76,6 +76,8 @@ func (s *Store) filePath(kind Kind, key string) (string, error) {
 // PutBytes is like Put for a byte slice. It skips the write if the file already has this content, because any write may
 // block while the file system commits earlier ones.
 func (s *Store) PutBytes(kind Kind, key string, b []byte) error {
+	s.writing.Start()
+	defer s.writing.Stop()
 	if f, err := s.Get(kind, key); err == nil {
 		defer f.Close()
 		if st, err := f.Stat(); err == nil && st.Size() == int64(len(b)) {

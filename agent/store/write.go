@@ -42,7 +42,7 @@ func (f *file) write(p []byte, off int64) error {
 	})
 }
 
-// Writing returns the time in which this process has been opening or writing at least one blob, or repairing the store.
+// Writing returns the time in which this process has been opening or writing at least one blob, in PutBytes, or in Repair.
 func (s *Store) Writing() time.Duration { return s.writing.Elapsed() }
 
 // WritingBetween returns the part of Writing that lies in a recent period.
