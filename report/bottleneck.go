@@ -18,7 +18,7 @@ func (e explainer) bottleneck(seconds float64) (_ Delay, found bool) {
 	behindLink := slowLink(e.r.Hosts, seconds)
 	fetcher, isFetcherSlow := slowSoleFetcher(e.r.Hosts, seconds)
 	allLinks, sender := areLinksSlow(e.r.Hosts, seconds), slowSender(untilReady(e.r.Hosts), seconds)
-	switch paused, wasPaused := pausedAgent(e.r.Hosts, seconds); {
+	switch paused, wasPaused := pausedAgent(e.r.Hosts, phaseDownload, seconds); {
 	case wasPaused:
 		return e.pausedDelay(paused), true
 	case onDisk(writer.Work) >= enough*seconds:
@@ -152,13 +152,27 @@ func (e explainer) downtimeOfNodes() func(*visit) float64 {
 	}
 }
 
-// pausedAgent returns the node whose agent did not run for much of some seconds.
-func pausedAgent(hosts []Host, seconds float64) (_ Host, found bool) {
-	i := slices.IndexFunc(hosts, func(h Host) bool { return h.Work.Paused > 0 && h.Work.Paused.Seconds() >= enough*seconds })
+// pausedAgent returns the node whose agent did not run for much of a phase of some seconds.
+func pausedAgent(hosts []Host, phase string, seconds float64) (_ Host, found bool) {
+	i := slices.IndexFunc(hosts, func(h Host) bool {
+		paused := pausedIn(phase, h.Work)
+		return paused > 0 && paused >= enough*seconds
+	})
 	if i < 0 {
 		return Host{}, false
 	}
 	return hosts[i], true
+}
+
+// pausedIn returns the seconds of pauses that may have been in a phase.
+func pausedIn(phase string, w control.Work) float64 {
+	switch phase {
+	case phaseResolve:
+		return w.PausedResolving.Seconds()
+	case phaseIndex, phaseChecks, phaseMount, phaseDownload:
+		return (w.Paused - w.PausedResolving).Seconds()
+	}
+	return w.Paused.Seconds()
 }
 
 func (e explainer) pausedDelay(h Host) Delay {

@@ -154,7 +154,7 @@ func (e explainer) start() (all []Delay) {
 	for _, phase := range slices.Sorted(maps.Keys(phases)) {
 		if seconds := phases[phase]; seconds >= min(delayShare*total, longestPhase) {
 			d := e.causeOf(phase, seconds)
-			if paused, found := pausedAgent(e.r.Hosts, seconds); found && d.Kind == CauseUnknown {
+			if paused, found := pausedAgent(e.r.Hosts, phase, seconds); found && d.Kind == CauseUnknown {
 				d = e.pausedDelay(paused)
 			}
 			// The writes are not timed by phase, so they must exceed what the other phases could account for.
@@ -261,7 +261,7 @@ func (e explainer) rendezvous(seconds float64) Delay {
 			Kind: causeLateNode, Cause: fmt.Sprintf("node %s waited for node %s, which was slow to prepare its start", node, heldUp),
 			Remedy: e.by.aboutNode(CauseUnknown, heldUp),
 		}
-	case heldUp == node && len(e.run) == 1:
+	case heldUp == node:
 		return Delay{
 			Kind: causeLateNode, Cause: fmt.Sprintf("node %s was slow to prepare its start, and then waited in vain for the job's other nodes", node),
 			Remedy: e.by.aboutNode(CauseUnknown, node),
@@ -295,8 +295,8 @@ func (e explainer) slowToPrepare(seconds float64) string {
 	})
 	bySetup := func(a, b *visit) int { return cmp.Compare(a.phases[control.PartSetup], b.phases[control.PartSetup]) }
 	slowest, waiter := slices.MaxFunc(inLaunch, bySetup), e.longest
-	if slowest == waiter {
-		waiter = slices.MinFunc(inLaunch, bySetup)
+	if quickest := slices.MinFunc(inLaunch, bySetup); waiter.phases[control.PartSetup]-quickest.phases[control.PartSetup] >= enough*seconds {
+		slowest, waiter = waiter, quickest
 	}
 	extra := slowest.phases[control.PartSetup] - waiter.phases[control.PartSetup]
 	lateness := extra + time.Duration(slowest.start-waiter.start).Seconds()
@@ -304,7 +304,7 @@ func (e explainer) slowToPrepare(seconds float64) string {
 		return ""
 	}
 	missedEachOther := slices.ContainsFunc(inLaunch, func(v *visit) bool {
-		both, _ := interval.Split([]span{v.rendezvous()}, []span{waiter.rendezvous()})
+		both, _ := interval.Split(v.rendezvous, waiter.rendezvous)
 		return v.ID != waiter.ID && v.State.Host != waiter.State.Host && length(both) >= enough*seconds
 	})
 	if missedEachOther {
@@ -340,12 +340,20 @@ func (e explainer) resolving(seconds float64) Delay {
 		wroteSlowly := onDisk(v.Work) >= enough*seconds && rate(v.Work.Written, onDisk(v.Work)) < slowestIndexing
 		return wroteSlowly && measured(v.Record).Resolving.Seconds() >= enough*seconds
 	})
+	// A pause also makes the requests time out that were open then.
+	paused := slices.IndexFunc(e.witnesses(), func(v *visit) bool {
+		wasNeeded := v == e.longest || measured(v.Record).Resolving.Seconds() >= enough*seconds
+		return wasNeeded && pausedIn(phaseResolve, v.Work) >= enough*seconds
+	})
 	switch {
+	case paused >= 0:
+		v := e.witnesses()[paused]
+		return e.pausedDelay(Host{Host: v.State.Host, Work: v.Work})
 	case measured(retried.Record).FailedAt.Seconds() >= enough*seconds:
 		return Delay{Kind: CauseOrigin, Cause: fmt.Sprintf("attempts failed (%.300s)", retried.failure.Text), Remedy: e.slowOriginRemedy()}
 	case slices.ContainsFunc(e.run, func(v *visit) bool { return v.State.Offline }):
 		return Delay{Kind: CauseOrigin, Cause: "the registry was unavailable or too slow, so the version that was resolved before was started", Remedy: slowSourceRemedy(source)}
-	case e.most(func(v *visit) float64 { return (measured(v.Record).Resolving - v.Work.Paused).Seconds() }) < enough*seconds:
+	case e.most(func(v *visit) float64 { return measured(v.Record).Resolving.Seconds() }) < enough*seconds:
 		d := e.unexplained("while node %s waited for the image to be resolved")
 		if len(e.run) > 1 { // another node may have held it up
 			d.Cause = "unexplained, while the nodes waited for the image to be resolved"

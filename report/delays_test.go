@@ -150,7 +150,7 @@ func TestPausedAgentIsNotTakenForTheRegistry(t *testing.T) {
 		c.State.Bytes, c.State.Took, c.State.Phases = control.Sources{Origin: 7e6, Peer: 14e6}, second, nil
 		c.Work = control.Work{Origin: second / 2}
 		if i == 1 {
-			c.State.Took, c.Work = 7*second, control.Work{Origin: 6 * second, Paused: 6 * second}
+			c.State.Took, c.Work = 7*second, control.Work{Origin: 6 * second, Paused: 6 * second, PausedResolving: 6 * second}
 		}
 		c.StartWait = &control.StartWait{Spans: []control.Phase{{End: c.State.Took}}, Fetching: c.Work.Origin}
 	}
@@ -303,17 +303,26 @@ func TestSuspendedJobBlamesNeitherRegistryNorAgent(t *testing.T) {
 	}
 }
 
-// A command is suspended for 6 s of its lookup, and then downloads for 5 s.
-func TestPauseInALookupIsNoSlowRegistry(t *testing.T) {
-	c := control.Record{
-		ID: "a", Job: "slurm-1", Image: "localhost/app:1", Hosts: []string{"n1"}, Agentless: true, Asked: control.Mounted, Began: began,
-		State:     control.HostState{Host: "n1", Phase: control.PhaseDone, Took: 11 * second},
-		StartWait: &control.StartWait{Spans: []control.Phase{{Name: control.PartResolve, End: 6 * second}, {Name: control.PartDownload, Start: 6 * second, End: 11 * second}}, Resolving: 6 * second},
-		Work:      control.Work{Paused: 6 * second},
-	}
-	r, err := report.Of(c, []control.HostRecords{{Host: "n1", Records: []control.Record{c}}}, 0)
-	if err != nil || !strings.Contains(r.Delays[0].Cause, "did not run") || slices.ContainsFunc(r.Delays, func(d report.Delay) bool { return d.Kind == report.CauseOrigin }) {
-		t.Errorf("%+v, %v", r, err)
+// A command resolves its image for 10 s, and downloads it for 10 s. It is suspended for 8 s of one of these phases.
+func TestPauseExplainsOnlyItsOwnPhase(t *testing.T) {
+	for pausedPhase, early := range map[string]time.Duration{control.PartResolve: 8 * second, control.PartDownload: 0} {
+		c := control.Record{
+			ID: "a", Job: "slurm-1", Image: "localhost/app:1", Hosts: []string{"n1"}, Agentless: true, Asked: control.Mounted, Began: began,
+			State: control.HostState{Host: "n1", Phase: control.PhaseDone, Took: 20 * second},
+			StartWait: &control.StartWait{Resolving: 10 * second, Fetching: 10 * second, Spans: []control.Phase{
+				{Name: control.PartResolve, End: 10 * second}, {Name: control.PartDownload, Start: 10 * second, End: 20 * second},
+			}},
+			Work: control.Work{Paused: 8 * second, PausedResolving: early},
+		}
+		r, err := report.Of(c, []control.HostRecords{{Host: "n1", Records: []control.Record{c}}}, 0)
+		if err != nil || len(r.Delays) != 2 {
+			t.Fatalf("%+v, %v", r, err)
+		}
+		for _, d := range r.Delays {
+			if isPause := d.Phase == pausedPhase; strings.Contains(d.Cause, "did not run") != isPause || (d.Kind == report.CauseOrigin) == isPause {
+				t.Errorf("paused in %s: %+v", pausedPhase, d)
+			}
+		}
 	}
 }
 

@@ -4,13 +4,16 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+	"time"
 )
 
 // indexers returns the visits that may have built the run's layer indexes. Without agents, one task builds them, and the
 // others that use its cache only find them there after waiting for it.
 func (e explainer) indexers() []*visit {
 	return slices.DeleteFunc(e.witnesses(), func(v *visit) bool {
-		mayShareCache := v.State.Host == e.longest.State.Host || e.longest.received() == 0
+		endedTogether := time.Duration(v.readyAt-e.longest.readyAt).Abs() < time.Second
+		mayHaveWaitedForIt := e.longest.received() == 0 && endedTogether
+		mayShareCache := v.State.Host == e.longest.State.Host || mayHaveWaitedForIt
 		sharesCache := v.Agentless && e.longest.Agentless && mayShareCache
 		return v.ID != e.longest.ID && !sharesCache
 	})

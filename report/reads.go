@@ -60,7 +60,7 @@ func (e explainer) hostsDuringReads() []Host {
 func (e explainer) readSource() string {
 	r, hosts := e.r, e.hostsDuringReads()
 	behindLink, allLinks := slowLink(hosts, r.Reads.Seconds), areLinksSlow(hosts, r.Reads.Seconds)
-	paused, wasPaused := pausedAgent(hosts, r.Reads.Seconds)
+	paused, wasPaused := pausedAgent(hosts, phaseRead, r.Reads.Seconds)
 	fetcher, isFetcherSlow := slowSoleFetcher(hosts, r.Reads.Seconds)
 	for i, v := range e.run {
 		if v.Waits.Reads == 0 { // its download shows a link's usual rate, but not what delayed the reads
@@ -246,7 +246,7 @@ func (e explainer) reads() []Delay {
 		}
 		return []Delay{d}
 	}
-	if paused, found := pausedAgent(e.hostsDuringReads(), d.Seconds); found {
+	if paused, found := pausedAgent(e.hostsDuringReads(), phaseRead, d.Seconds); found {
 		pause := e.pausedDelay(paused)
 		d.Kind, d.Cause, d.Remedy = pause.Kind, "the job read files that had not arrived, and "+pause.Cause, pause.Remedy
 		return []Delay{d}

@@ -47,6 +47,7 @@ type visit struct {
 	released   int64
 	own        []span             // sorted and disjoint
 	unshared   []span             // the part of own for which the run's other nodes did not wait
+	rendezvous []span             // the part of own in which the node waited to meet others
 	phases     map[string]float64 // the seconds of own
 	failure    control.Error      // of the last attempt that failed
 
@@ -117,12 +118,6 @@ func (v *visit) takeShare() {
 	}
 }
 
-// rendezvous returns about when a visit was waiting to meet other nodes.
-func (v *visit) rendezvous() span {
-	start := v.start + int64(v.phases[control.PartSetup]*float64(time.Second))
-	return span{Start: start, End: start + int64(v.phases[control.PartRendezvous]*float64(time.Second))}
-}
-
 // activePeriod returns about when a visit was waiting, for its start and in reads.
 func (v *visit) activePeriod() span {
 	return span{Start: v.start, End: v.readyAt + int64(min(max(v.Waits.Reads, 0), maxOffset))}
@@ -140,6 +135,9 @@ func (v *visit) addWait(phase string, s span) {
 	if s.End > s.Start {
 		v.phases[phase] += length([]span{s})
 		v.own, v.end = interval.Union(append(v.own, s)), s.End
+		if phase == control.PartRendezvous {
+			v.rendezvous = append(v.rendezvous, s)
+		}
 		switch phase {
 		case control.PartSubsetStep:
 			v.unshared = interval.Union(append(v.unshared, s))

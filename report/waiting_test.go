@@ -465,8 +465,10 @@ func TestSlowSetupIsToldFromAFirewall(t *testing.T) {
 		if err != nil || len(all) != 3 {
 			t.Fatal(all, err)
 		}
-		if delays := fmt.Sprint(all[0].Delays); strings.Contains(delays, "TCP ports") != c.isFirewall {
-			t.Errorf("%s: %s", name, delays)
+		for _, r := range all {
+			if delays := fmt.Sprint(r.Delays); strings.Contains(delays, "TCP ports") != c.isFirewall {
+				t.Errorf("%s, stage %s: %s", name, r.Stage, delays)
+			}
 		}
 	}
 }

@@ -65,6 +65,8 @@ type Work struct {
 	SlowestPeer PeerWork `json:"slowestPeer,omitzero"`
 	// Paused is how long the agent did not run, as when it was stopped or swapped out. The other times may include that.
 	Paused time.Duration `json:"paused,omitempty"`
+	// PausedResolving is the part of Paused before the image was resolved.
+	PausedResolving time.Duration `json:"pausedResolving,omitempty"`
 	// Busy and IOWait are shares of the host's processors that worked, or had nothing to do because of disks.
 	Busy   float64 `json:"busy"`
 	IOWait float64 `json:"ioWait"`

@@ -244,6 +244,10 @@ func (t *Tracker) measure() control.Work {
 	load := now.cpu.Since(t.baseline.cpu)
 	w.Write, w.Written, w.Busy, w.IOWait = now.write-t.baseline.write, now.written-t.baseline.written, load.Busy, load.IOWait
 	w.Paused, w.SlowestPeer = t.paused(t.Began, time.Now()), t.PeerPace.slowestPeer(nil)
+	w.PausedResolving = w.Paused
+	if resolved, isResolved := t.State().At(control.PointResolved); isResolved {
+		w.PausedResolving = t.paused(t.Began, t.Began.Add(resolved))
+	}
 	return w
 }
 

@@ -253,3 +253,20 @@ func TestOnlyWritesDuringTheReadsExplainThem(t *testing.T) {
 		}
 	})
 }
+
+// The agent does not run from 1 s to 4 s, and from 6 s to 8 s. The image is resolved after 5 s.
+func TestPausesBeforeTheImageIsResolvedAreKeptApart(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		began := time.Now()
+		tracker := New("n1", new(disk), func(_, until time.Time) time.Duration {
+			d := until.Sub(began)
+			return min(max(d-time.Second, 0), 3*time.Second) + min(max(d-6*time.Second, 0), 2*time.Second)
+		})
+		time.Sleep(5 * time.Second)
+		tracker.Event(control.PointResolved, 0)
+		time.Sleep(5 * time.Second)
+		if w := tracker.Work(); w.Paused != 5*time.Second || w.PausedResolving != 3*time.Second {
+			t.Errorf("%+v", w)
+		}
+	})
+}

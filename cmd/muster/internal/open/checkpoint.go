@@ -17,13 +17,12 @@ func (s *soloRecord) draft(part string) {
 	s.Checkpoint.Follow(s.Launch, func() []control.Record {
 		r := before
 		r.State.Phase, r.State.Ready, r.State.Took = control.PhaseWaiting, "", time.Since(r.Began)
-		r.Work = s.work.ofStart(r.State.Took)
 		last := cmp.Or(part, s.unfinishedPart(r.State.Took-earlier.aloneFrom))
 		var w control.StartWait
 		if part == control.PartResolve {
 			w.Resolving = r.State.Took
 		}
-		r.StartWait = s.waitAfter(earlier, w, last, r.State.Took)
+		r.StartWait, r.Work = s.waitAfter(earlier, w, last, r.State.Took), s.work.ofStart(r.State.Took, w.Resolving)
 		return []control.Record{r}
 	})
 }

@@ -45,12 +45,14 @@ func (w *ownWork) observe(e fetch.Event) {
 	}
 }
 
-// ofStart returns the work of a start that has lasted until now.
-func (w *ownWork) ofStart(took time.Duration) control.Work {
+// ofStart returns the work of a start that has lasted until now, and has spent its first part resolving the image.
+func (w *ownWork) ofStart(took, resolving time.Duration) control.Work {
 	if w.cache == nil {
 		return control.Work{}
 	}
 	work := control.Work{Write: w.writingInLast(took), Written: w.written.Load(), Paused: w.pausedInLast(took)}
+	began := time.Now().Add(-took)
+	work.PausedResolving = min(work.Paused, w.pauses.Between(began, began.Add(resolving)))
 	if took >= minBusySample {
 		work.Busy = w.busy()
 	}

@@ -186,7 +186,7 @@ func (s *soloRecord) downtime() time.Duration {
 // endStart completes the record. part names the last span; if it is empty, reports divide that span into the phases of a start.
 func (s *soloRecord) endStart(w control.StartWait, part string) {
 	s.record.StartWait = s.waitAfter(s.sharingAttempts, w, part, s.record.State.Took)
-	s.record.Work = s.work.ofStart(s.record.State.Took)
+	s.record.Work = s.work.ofStart(s.record.State.Took, w.Resolving)
 	s.saveIfNoticeable()
 }
 

@@ -285,7 +285,7 @@ func TestBusyCoresAreRecordedWithoutAnAgent(t *testing.T) {
 		for cpuload.Now().Since(w.cpu).Own == 0 {
 		}
 		w.addReadWait(time.Second)
-		if start, reads := w.ofStart(SlowStart), w.ofReads(); start.Busy != 1 || reads.Busy != 1 {
+		if start, reads := w.ofStart(SlowStart, 0), w.ofReads(); start.Busy != 1 || reads.Busy != 1 {
 			t.Errorf("%+v, %+v", start, reads)
 		}
 	})

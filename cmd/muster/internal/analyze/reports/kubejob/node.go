@@ -142,7 +142,7 @@ func addWork(r *control.Record, pulls []control.Record) {
 		}
 		r.Waits.Reads, r.Waits.Origin = r.Waits.Reads+p.Waits.Reads, r.Waits.Origin+p.Waits.Origin
 		w.Peer, w.Paced, w.OriginLater = w.Peer+p.Work.Peer, w.Paced+p.Work.Paced, w.OriginLater+p.Work.OriginLater
-		w.Paused = max(w.Paused, p.Work.Paused)
+		w.Paused, w.PausedResolving = max(w.Paused, p.Work.Paused), max(w.PausedResolving, p.Work.PausedResolving)
 		if p.Work.SlowestPeer.Waited > w.SlowestPeer.Waited {
 			w.SlowestPeer = p.Work.SlowestPeer
 		}
