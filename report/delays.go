@@ -286,31 +286,34 @@ func (e explainer) rendezvous(seconds float64) Delay {
 	return e.unexplained("while node %s met the step's other nodes")
 }
 
-// slowToPrepare returns the node of the same launch whose setup explains a rendezvous of some seconds, or "". It must have come at about
-// the end of the other nodes' wait, or later: a firewall makes them wait in vain even for a node that came in time.
+// slowToPrepare returns the node of the same launch whose setup explains a rendezvous of some seconds, or "".
 func (e explainer) slowToPrepare(seconds float64) string {
 	inLaunch := slices.DeleteFunc(e.witnesses(), func(v *visit) bool {
 		isInOtherLaunch := v.Launch == "" || v.Launch != e.longest.Launch
 		return isInOtherLaunch && v.ID != e.longest.ID
 	})
+	// Only a firewall keeps two nodes apart that are waiting at the same time.
+	missedAnother := func(waiter *visit) bool {
+		return slices.ContainsFunc(inLaunch, func(v *visit) bool {
+			both, _ := interval.Split(v.rendezvous, waiter.rendezvous)
+			return v.ID != waiter.ID && v.State.Host != waiter.State.Host && length(both) >= enough*seconds
+		})
+	}
+	cameTooLate := func(slow, waiter *visit) bool {
+		extra := slow.phases[control.PartSetup] - waiter.phases[control.PartSetup]
+		lateness := extra + time.Duration(slow.start-waiter.start).Seconds()
+		return extra >= enough*seconds && lateness >= (1-noticeable)*waiter.phases[control.PartRendezvous]
+	}
 	bySetup := func(a, b *visit) int { return cmp.Compare(a.phases[control.PartSetup], b.phases[control.PartSetup]) }
-	slowest, waiter := slices.MaxFunc(inLaunch, bySetup), e.longest
-	if quickest := slices.MinFunc(inLaunch, bySetup); waiter.phases[control.PartSetup]-quickest.phases[control.PartSetup] >= enough*seconds {
-		slowest, waiter = waiter, quickest
+	slowest, quickest := slices.MaxFunc(inLaunch, bySetup), slices.MinFunc(inLaunch, bySetup)
+	switch {
+	case missedAnother(e.longest):
+	case cameTooLate(e.longest, quickest) && !missedAnother(quickest):
+		return e.longest.State.Host
+	case cameTooLate(slowest, e.longest):
+		return slowest.State.Host
 	}
-	extra := slowest.phases[control.PartSetup] - waiter.phases[control.PartSetup]
-	lateness := extra + time.Duration(slowest.start-waiter.start).Seconds()
-	if extra < enough*seconds || lateness < (1-noticeable)*waiter.phases[control.PartRendezvous] {
-		return ""
-	}
-	missedEachOther := slices.ContainsFunc(inLaunch, func(v *visit) bool {
-		both, _ := interval.Split(v.rendezvous, waiter.rendezvous)
-		return v.ID != waiter.ID && v.State.Host != waiter.State.Host && length(both) >= enough*seconds
-	})
-	if missedEachOther {
-		return ""
-	}
-	return slowest.State.Host
+	return ""
 }
 
 // unexplained says only when time passed. The format has a verb for the node.
@@ -353,7 +356,7 @@ func (e explainer) resolving(seconds float64) Delay {
 		return Delay{Kind: CauseOrigin, Cause: fmt.Sprintf("attempts failed (%.300s)", retried.failure.Text), Remedy: e.slowOriginRemedy()}
 	case slices.ContainsFunc(e.run, func(v *visit) bool { return v.State.Offline }):
 		return Delay{Kind: CauseOrigin, Cause: "the registry was unavailable or too slow, so the version that was resolved before was started", Remedy: slowSourceRemedy(source)}
-	case e.most(func(v *visit) float64 { return measured(v.Record).Resolving.Seconds() }) < enough*seconds:
+	case e.most(func(v *visit) float64 { return (measured(v.Record).Resolving - v.Work.PausedResolving).Seconds() }) < enough*seconds:
 		d := e.unexplained("while node %s waited for the image to be resolved")
 		if len(e.run) > 1 { // another node may have held it up
 			d.Cause = "unexplained, while the nodes waited for the image to be resolved"

@@ -116,7 +116,7 @@ func TestNodeThatMissedAStepIsNotLate(t *testing.T) {
 func TestPauseDuringAWriteMayBeTheDisks(t *testing.T) {
 	for write, mayBeDisk := range map[time.Duration]bool{second / 50: false, 6 * second: true} {
 		stage, hosts := withOneLateMount(control.Phase{})
-		hosts[3].Records[0].Work = control.Work{Write: write, Written: 50e6, Paused: 6 * second}
+		hosts[3].Records[0].Work = control.Work{Write: write, Written: 50e6, Paused: 6 * second, PausedResolving: 6 * second}
 		r, err := report.Of(stage, hosts, 0)
 		if err != nil || len(r.Delays) != 1 || len(r.Slow) != 1 {
 			t.Fatalf("%+v, %v", r, err)

@@ -445,10 +445,12 @@ func TestSlowSetupIsToldFromAFirewall(t *testing.T) {
 	for name, c := range map[string]struct {
 		setups     []time.Duration
 		isFirewall bool
+		from       int // the first node that can tell
 	}{
-		"one is slow":     {[]time.Duration{0, 2600 * time.Millisecond, 0}, true},
-		"one is too late": {[]time.Duration{0, 7 * second, 0}, true},
-		"two are late":    {[]time.Duration{0, 7 * second, 20 * second}, false},
+		"one is slow":           {[]time.Duration{0, 2600 * time.Millisecond, 0}, true, 0},
+		"one is too late":       {[]time.Duration{0, 7 * second, 0}, true, 0},
+		"two are late":          {[]time.Duration{0, 7 * second, 20 * second}, false, 0},
+		"two are late together": {[]time.Duration{0, 7 * second, 7 * second}, true, 1},
 	} {
 		var stages []control.Record
 		var hosts []control.HostRecords
@@ -465,7 +467,7 @@ func TestSlowSetupIsToldFromAFirewall(t *testing.T) {
 		if err != nil || len(all) != 3 {
 			t.Fatal(all, err)
 		}
-		for _, r := range all {
+		for _, r := range all[c.from:] {
 			if delays := fmt.Sprint(r.Delays); strings.Contains(delays, "TCP ports") != c.isFirewall {
 				t.Errorf("%s, stage %s: %s", name, r.Stage, delays)
 			}
