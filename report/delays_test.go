@@ -367,3 +367,23 @@ func TestTaskThatFetchedNothingHasWaitedForAMissingIndex(t *testing.T) {
 		t.Errorf("%+v, %v", all[1].Delays, err)
 	}
 }
+
+// A node has an image's layers but not their indexes. It gives up on a slow registry after 2 s, and mounts the image 4 s later.
+func TestCachedLayersAreNotSaidToBeDownloaded(t *testing.T) {
+	for size, want := range map[int64]string{7e6: "unexplained", 1e9: "cached layers had to be indexed"} {
+		c := control.Record{
+			ID: "a", Job: "slurm-1", Image: "localhost/app:1", Hosts: []string{"n1"}, Agentless: true, Asked: control.Mounted, Began: began,
+			State: control.HostState{Host: "n1", Phase: control.PhaseDone, Took: 6 * second, Total: size, Offline: true, Phases: []control.Phase{
+				{Name: control.PointResolved, End: 2 * second}, {Name: control.PointIndexed, End: 6 * second},
+			}},
+			StartWait: &control.StartWait{Spans: []control.Phase{{End: 6 * second}}, Resolving: 2 * second, Unindexed: "localhost/app:1"},
+		}
+		r, err := report.Of(c, []control.HostRecords{{Host: "n1", Records: []control.Record{c}}}, 0)
+		if err != nil {
+			t.Fatal(err)
+		}
+		if d := r.Delays[0]; !strings.Contains(d.Cause, want) || strings.Contains(d.Remedy, "index push") {
+			t.Errorf("with %d bytes: %+v", size, d)
+		}
+	}
+}

@@ -39,6 +39,9 @@ func (e explainer) withoutIndex(image string, seconds float64) Delay {
 		Remedy: fmt.Sprintf("run 'muster index push %s' once, so that jobs start before the download ends; without push access, "+
 			"later jobs get the index if index.location is set; otherwise %s", shellWord(image), e.by.prestage(image)),
 	}
+	if e.hadAllLayers() {
+		return e.indexingCached(d, seconds)
+	}
 	limit, found := e.bottleneck(seconds)
 	isTooLong := !found && e.outlastsItsWork(seconds)
 	switch {
@@ -58,6 +61,27 @@ func (e explainer) withoutIndex(image string, seconds float64) Delay {
 		}
 	} else if e.r.Bytes.Origin > 0 {
 		d.Cause += fromOrigin(e.r) + e.outage()
+	}
+	return d
+}
+
+// hadAllLayers reports whether a run is known to have waited for no download. With agents, that may have been another job's.
+func (e explainer) hadAllLayers() bool {
+	mayHaveWaited := func(v *visit) bool {
+		mayHaveFollowed := !v.Agentless && !v.State.Offline
+		return mayHaveFollowed || v.received() > 0 || measured(v.Record).Fetching > 0
+	}
+	return !slices.ContainsFunc(e.indexers(), mayHaveWaited)
+}
+
+// indexingCached corrects the delay of a missing index for a run that had all layers.
+func (e explainer) indexingCached(d Delay, seconds float64) Delay {
+	if float64(e.longest.State.Total)/slowestIndexing < enough*seconds {
+		return e.unexplained("while node %s looked for indexes of its cached layers, or built them")
+	}
+	d.Cause = "the image's cached layers had to be indexed before it could be mounted"
+	if e.longest.State.Offline { // the registry may have an index
+		d.Remedy = "none is needed, because later starts find that index in the cache"
 	}
 	return d
 }
