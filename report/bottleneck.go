@@ -18,10 +18,14 @@ func (e explainer) bottleneck(seconds float64) (_ Delay, found bool) {
 	behindLink := slowLink(e.r.Hosts, seconds)
 	fetcher, isFetcherSlow := slowSoleFetcher(e.r.Hosts, seconds)
 	allLinks, sender := areLinksSlow(e.r.Hosts, seconds), slowSender(untilReady(e.r.Hosts), seconds)
+	isDiskSlow := onDisk(writer.Work) >= enough*seconds
+	fetchingBesideDisk := func(v *visit) float64 { return (measured(v.Record).Fetching - v.Work.Write).Seconds() }
 	switch paused, wasPaused := pausedAgent(e.r.Hosts, phaseDownload, seconds); {
 	case wasPaused:
 		return e.pausedDelay(paused), true
-	case onDisk(writer.Work) >= enough*seconds:
+	case isDiskSlow && e.waitedForOrigin(seconds, e.r.Hosts, fetchingBesideDisk):
+		return withSlowDisk(e.slowOrigin(), writer.State.Host), true
+	case isDiskSlow:
 		return Delay{Kind: CauseDisk, Cause: slowDiskCause(writer.State.Host), Remedy: remedies[CauseDisk]}, true
 	case sender != "":
 		return Delay{Kind: CauseLink, Cause: slowSenderCause(sender), Remedy: e.by.aboutNode(CauseLink, sender)}, true
@@ -37,8 +41,7 @@ func (e explainer) bottleneck(seconds float64) (_ Delay, found bool) {
 			link.Remedy += "; " + e.slowOriginRemedy()
 			return link, true
 		}
-		cause := "the " + originOf(e.r.Image) + " was the bottleneck" + fromOrigin(e.r) + e.aboutOrigin(untilReady(e.r.Hosts))
-		return Delay{Kind: CauseOrigin, Cause: cause, Remedy: e.slowOriginRemedy()}, true
+		return e.slowOrigin(), true
 	case behindLink != "":
 		return e.slowLinkDelay(withLikeLinks(behindLink, e.r.Hosts, seconds)...), true
 	}
@@ -48,6 +51,17 @@ func (e explainer) bottleneck(seconds float64) (_ Delay, found bool) {
 		}
 	}
 	return Delay{}, false
+}
+
+func (e explainer) slowOrigin() Delay {
+	cause := "the " + originOf(e.r.Image) + " was the bottleneck" + fromOrigin(e.r) + e.aboutOrigin(untilReady(e.r.Hosts))
+	return Delay{Kind: CauseOrigin, Cause: cause, Remedy: e.slowOriginRemedy()}
+}
+
+// withSlowDisk adds a second cause to a delay. A faster disk alone would not have helped much.
+func withSlowDisk(d Delay, node string) Delay {
+	d.Cause, d.Remedy = d.Cause+"; also, "+slowDiskCause(node), remedies[CauseDisk]+"; "+d.Remedy
+	return d
 }
 
 // linksBesideOrigin returns the nodes whose links have taken a noticeable part of some seconds, as when one slowed during a

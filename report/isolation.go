@@ -24,6 +24,9 @@ func (e explainer) blameIsolation(delays []Delay) {
 	}
 	isolation := "the " + peer + "s could not reach each other"
 	seeNote := "see the note on the " + peer + " that cannot reach another"
+	if !slices.ContainsFunc(e.r.Notes, func(note string) bool { return unreachableIn(note) != "" }) { // it is another stage's, or was folded
+		seeNote = checkSilentNode(unreachableIn(isolated[0].State.Fallback))
+	}
 	if node := e.silentPeer(isolated); node != "" {
 		isolation = "node " + node + " could not be reached"
 		seeNote = checkSilentNode(node)

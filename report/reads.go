@@ -67,7 +67,7 @@ func (e explainer) readSource() string {
 			hosts[i].Work = control.Work{}
 		}
 	}
-	writer := slices.MaxFunc(e.run, func(a, b *visit) int { return cmp.Compare(a.Waits.Work.Write, b.Waits.Work.Write) })
+	slowDisk := e.slowDiskInReads()
 	isOriginFast := e.mostFetchersFinishedEarly()
 	longest := hosts[slices.IndexFunc(hosts, func(h Host) bool { return h.Host == r.Reads.Host })]
 	mayBeOwnLink := receivesSlowly(longest, workOf(longest).origins, r.Reads.Seconds)
@@ -85,8 +85,10 @@ func (e explainer) readSource() string {
 	switch {
 	case wasPaused:
 		return e.by.downloader() + " of node " + paused.Host
-	case writer.Waits.Work.Write.Seconds() >= max(slowStart, r.Reads.Seconds*3/4): // other jobs' writes count too
-		return sourceDisk + writer.State.Host
+	case slowDisk != "" && e.waitedForOrigin(toExplain, e.hostsDuringReads(), (*visit).originWaitBesideDisks):
+		return originOf(r.Image)
+	case slowDisk != "":
+		return sourceDisk + slowDisk
 	case e.originWasDownForReads():
 		return originOf(r.Image)
 	case r.slowSender != "":
@@ -121,6 +123,20 @@ func (e explainer) readSource() string {
 		return sourceAgent
 	}
 	return sourceUnknown
+}
+
+// slowDiskInReads returns the node whose writes have taken most of the reads' time, or "".
+func (e explainer) slowDiskInReads() string {
+	writer := slices.MaxFunc(e.run, func(a, b *visit) int { return cmp.Compare(a.Waits.Work.Write, b.Waits.Work.Write) })
+	if writer.Waits.Work.Write.Seconds() < max(slowStart, e.r.Reads.Seconds*3/4) { // other jobs' writes count too
+		return ""
+	}
+	return writer.State.Host
+}
+
+// originWaitBesideDisks is originWaitOfReads without the node's writes, during which its requests to the origin stay open.
+func (v *visit) originWaitBesideDisks() float64 {
+	return v.originWaitOfReads() - v.Waits.Work.Write.Seconds()
 }
 
 // mayHaveAwaitedPeers reports whether a node's peers have measurably delayed its reads. Releases up to 0.3.0 did not measure that.
@@ -276,6 +292,9 @@ func (e explainer) reads() []Delay {
 			d.Cause, d.Remedy = d.Cause+e.outage()+", and "+link.Cause, link.Remedy+"; "+d.Remedy
 		} else {
 			d.Cause += e.aboutOrigin(e.hostsDuringReads())
+		}
+		if node := e.slowDiskInReads(); node != "" {
+			d = withSlowDisk(d, node)
 		}
 	}
 	d.Remedy += ", or " + by.prestage(r.Image)

@@ -274,3 +274,24 @@ func TestDeadPeerIsNoCauseOfTheOnlyDownload(t *testing.T) {
 		t.Errorf("%v, %+v", err, r)
 	}
 }
+
+// The reads of four nodes wait 10 s, and one node's writes take 9 s. The other nodes have waited for the registry, or hardly at all.
+func TestSlowDiskDoesNotHideASlowRegistry(t *testing.T) {
+	for forRegistry, isNamed := range map[time.Duration]bool{9 * second: true, second / 5: false} {
+		stage, hosts := stageOf(4)
+		for i := range hosts {
+			c := &hosts[i].Records[0]
+			c.Asked, c.State.Bytes = control.Mounted, control.Sources{Origin: c.State.Total / 4, Peer: c.State.Total * 3 / 4}
+			c.Waits = control.Waits{Reads: 10 * second, Origin: forRegistry}
+		}
+		stage.Asked, hosts[2].Records[0].Waits.Origin, hosts[2].Records[0].Waits.Work.Write = control.Mounted, 10*second, 9*second
+		r, err := report.Of(stage, hosts, 0)
+		if err != nil {
+			t.Fatal(err)
+		}
+		d := r.Delays[0]
+		if strings.Contains(d.Cause, "registry") != isNamed || !strings.Contains(d.Cause, "node0002 was slow to write") {
+			t.Errorf("after %v for the registry: %+v", forRegistry, d)
+		}
+	}
+}
