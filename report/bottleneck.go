@@ -18,12 +18,12 @@ func (e explainer) bottleneck(seconds float64) (_ Delay, found bool) {
 	behindLink := slowLink(e.r.Hosts, seconds)
 	fetcher, isFetcherSlow := slowSoleFetcher(e.r.Hosts, seconds)
 	allLinks, sender := areLinksSlow(e.r.Hosts, seconds), slowSender(untilReady(e.r.Hosts), seconds)
-	isDiskSlow := onDisk(writer.Work) >= enough*seconds
+	isDiskSlow, mayBeLinks := onDisk(writer.Work) >= enough*seconds, sender != "" || allLinks || isFetcherSlow
 	fetchingBesideDisk := func(v *visit) float64 { return (measured(v.Record).Fetching - v.Work.Write).Seconds() }
 	switch paused, wasPaused := pausedAgent(e.r.Hosts, phaseDownload, seconds); {
 	case wasPaused:
 		return e.pausedDelay(paused), true
-	case isDiskSlow && e.waitedForOrigin(seconds, e.r.Hosts, fetchingBesideDisk):
+	case isDiskSlow && !mayBeLinks && e.waitedForOrigin(seconds, e.r.Hosts, fetchingBesideDisk):
 		return withSlowDisk(e.slowOrigin(), writer.State.Host), true
 	case isDiskSlow:
 		return Delay{Kind: CauseDisk, Cause: slowDiskCause(writer.State.Host), Remedy: remedies[CauseDisk]}, true

@@ -292,9 +292,10 @@ func (e explainer) slowToPrepare(seconds float64) string {
 		isInOtherLaunch := v.Launch == "" || v.Launch != e.longest.Launch
 		return isInOtherLaunch && v.ID != e.longest.ID
 	})
-	// Only a firewall keeps two nodes apart that are waiting at the same time.
+	// Two nodes that are waiting at the same time meet, unless there is a firewall, or the others have met earlier and are gone.
+	someMet := slices.ContainsFunc(inLaunch, func(v *visit) bool { return v.Nodes > 1 && !v.WaitOnly && v.isReady() && v.ID != e.longest.ID })
 	missedAnother := func(waiter *visit) bool {
-		return slices.ContainsFunc(inLaunch, func(v *visit) bool {
+		return !someMet && slices.ContainsFunc(inLaunch, func(v *visit) bool {
 			both, _ := interval.Split(v.rendezvous, waiter.rendezvous)
 			return v.ID != waiter.ID && v.State.Host != waiter.State.Host && length(both) >= enough*seconds
 		})

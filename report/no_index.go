@@ -39,9 +39,6 @@ func (e explainer) withoutIndex(image string, seconds float64) Delay {
 		Remedy: fmt.Sprintf("run 'muster index push %s' once, so that jobs start before the download ends; without push access, "+
 			"later jobs get the index if index.location is set; otherwise %s", shellWord(image), e.by.prestage(image)),
 	}
-	if e.hadAllLayers() {
-		return e.indexingCached(d, seconds)
-	}
 	limit, found := e.bottleneck(seconds)
 	isTooLong := !found && e.outlastsItsWork(seconds)
 	switch {
@@ -54,9 +51,12 @@ func (e explainer) withoutIndex(image string, seconds float64) Delay {
 	case isTooLong:
 		return e.unexplained("while node %s waited for layers without an index, for much longer than their download took")
 	}
+	if e.fetchedNothing() {
+		return e.indexingCached(d, seconds)
+	}
 	if found {
 		d.Cause += ", and " + limit.Cause
-		if limit.Kind == CauseLink || limit.Kind == CauseDisk || limit.Kind == causeAgent {
+		if limit.Kind == CauseLink || limit.Kind == causeAgent || strings.HasPrefix(limit.Remedy, remedies[CauseDisk]) {
 			d.Remedy = limit.Remedy + "; for the index, " + d.Remedy
 		}
 	} else if e.r.Bytes.Origin > 0 {
@@ -65,8 +65,9 @@ func (e explainer) withoutIndex(image string, seconds float64) Delay {
 	return d
 }
 
-// hadAllLayers reports whether a run is known to have waited for no download. With agents, that may have been another job's.
-func (e explainer) hadAllLayers() bool {
+// fetchedNothing reports whether nothing shows that a run has waited for a download. An agent that reaches the registry may have waited
+// for another job's.
+func (e explainer) fetchedNothing() bool {
 	mayHaveWaited := func(v *visit) bool {
 		mayHaveFollowed := !v.Agentless && !v.State.Offline
 		return mayHaveFollowed || v.received() > 0 || measured(v.Record).Fetching > 0
@@ -74,10 +75,10 @@ func (e explainer) hadAllLayers() bool {
 	return !slices.ContainsFunc(e.indexers(), mayHaveWaited)
 }
 
-// indexingCached corrects the delay of a missing index for a run that had all layers.
+// indexingCached corrects the delay of a missing index for a run that has fetched nothing.
 func (e explainer) indexingCached(d Delay, seconds float64) Delay {
-	if float64(e.longest.State.Total)/slowestIndexing < enough*seconds {
-		return e.unexplained("while node %s looked for indexes of its cached layers, or built them")
+	if !e.by.agentless || float64(e.longest.State.Total)/slowestIndexing < enough*seconds {
+		return e.unexplained("while node %s looked for layer indexes, or waited for them to be built")
 	}
 	d.Cause = "the image's cached layers had to be indexed before it could be mounted"
 	if e.longest.State.Offline { // the registry may have an index

@@ -82,10 +82,11 @@ func (e explainer) readSource() string {
 	hasFollowed := e.most(func(v *visit) float64 { return v.Waits.Following.Seconds() }) >= noticeable*r.Reads.Seconds
 	followed := !isOriginFast && fetchedLittle && hasFollowed &&
 		e.waitedForOrigin(toExplain, e.hostsDuringReads(), func(v *visit) float64 { return (v.Waits.Origin + v.Waits.Following).Seconds() })
+	mayBeLinks := r.slowSender != "" || allLinks || isFetcherSlow || mayBeOwnLink
 	switch {
 	case wasPaused:
 		return e.by.downloader() + " of node " + paused.Host
-	case slowDisk != "" && e.waitedForOrigin(toExplain, e.hostsDuringReads(), (*visit).originWaitBesideDisks):
+	case slowDisk != "" && !mayBeLinks && !isOriginFast && e.waitedForOrigin(toExplain, e.hostsDuringReads(), (*visit).originWaitBesideDisks):
 		return originOf(r.Image)
 	case slowDisk != "":
 		return sourceDisk + slowDisk
@@ -136,7 +137,7 @@ func (e explainer) slowDiskInReads() string {
 
 // originWaitBesideDisks is originWaitOfReads without the node's writes, during which its requests to the origin stay open.
 func (v *visit) originWaitBesideDisks() float64 {
-	return v.originWaitOfReads() - v.Waits.Work.Write.Seconds()
+	return min(v.originWaitOfReads(), v.reads()) - v.Waits.Work.Write.Seconds()
 }
 
 // mayHaveAwaitedPeers reports whether a node's peers have measurably delayed its reads. Releases up to 0.3.0 did not measure that.

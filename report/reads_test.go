@@ -295,3 +295,18 @@ func TestSlowDiskDoesNotHideASlowRegistry(t *testing.T) {
 		}
 	}
 }
+
+// All nodes download in the background for 20 s. Only one node's reads wait, for its stalled disk.
+func TestBackgroundDownloadDoesNotExplainReadsBehindADisk(t *testing.T) {
+	stage, hosts := stageOf(4)
+	for i := range hosts {
+		c := &hosts[i].Records[0]
+		c.Asked, c.State.Bytes = control.Mounted, control.Sources{Origin: c.State.Total / 4, Peer: c.State.Total * 3 / 4}
+		c.Waits = control.Waits{Origin: 20 * second}
+	}
+	stage.Asked, hosts[2].Records[0].Waits.Reads, hosts[2].Records[0].Waits.Work.Write = control.Mounted, 4*second, 3500*time.Millisecond
+	r, err := report.Of(stage, hosts, 0)
+	if err != nil || r.Reads.Source != "disk of node node0002" {
+		t.Errorf("%+v, %v", r.Reads, err)
+	}
+}
