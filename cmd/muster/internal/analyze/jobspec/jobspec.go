@@ -204,9 +204,12 @@ func (j *Job) AssumeNodes() {
 		return
 	}
 	nodes, reason := j.guessedNodes, j.guessReason
-	if j.isHeterogeneous { // its steps are placed by the sizes of its components
+	if j.script != "" { // its steps are placed by the size of the job, or of its components
 		how := j.reading
-		how.guessesNodes = true
+		how.guessesNodes = j.isHeterogeneous
+		if !j.isHeterogeneous {
+			how.nodes = nodes
+		}
 		sized, err := how.parse(j.script)
 		if err != nil {
 			return

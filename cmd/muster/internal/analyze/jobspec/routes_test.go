@@ -318,3 +318,20 @@ func TestApptainerConvertsOnEachNode(t *testing.T) {
 		}
 	}
 }
+
+// A task farm asks for tasks and not for nodes. Its steps run on all the nodes that it gets.
+func TestStepsArePlacedOnAssumedNodes(t *testing.T) {
+	for _, steps := range []string{
+		"for s in *.fq; do srun -N1 -n1 --exclusive --image=a run $s & done; wait",
+		"while read s; do srun -n1 --image=a run $s & done < samples; wait",
+	} {
+		j, err := parse("#!/bin/bash\n#SBATCH -n 512 -c 64\n"+steps+"\n", func(string) string { return "" })
+		if err != nil {
+			t.Fatal(err)
+		}
+		j.AssumeNodes()
+		if j.Nodes != 512 || len(j.Images) != 1 || j.Images[0].Nodes != 0 || !strings.Contains(strings.Join(j.Notes, " "), "cover all nodes") {
+			t.Errorf("%s: %+v", steps, j)
+		}
+	}
+}
