@@ -105,6 +105,7 @@ func TestCauses(t *testing.T) {
 			r.State.Late = []control.LatePeer{{Host: "node0002", Why: "nothing for 4.0 s", Waited: 6 * second}}
 		}},
 		{report.CauseDisk, func(r *control.Record) { r.Work.Write = 9 * second }},
+		{report.CauseDisk, func(r *control.Record) { r.Work.Write, r.Work.Peer = 9*second, 30*second }}, // it stops receiving too
 		{report.CauseOrigin, func(r *control.Record) { r.Work.Origin = 9 * second }},
 		{report.CauseLink, func(r *control.Record) { r.Work.Peer = 30 * second }},
 		{report.CauseCPU, func(r *control.Record) { r.Work.Peer, r.Work.Busy = 30*second, 0.99 }},
