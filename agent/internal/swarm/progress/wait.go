@@ -16,16 +16,12 @@ const maxSpans = 64
 // MaxWaited bounds the wait that a caller may claim.
 const MaxWaited = 24 * time.Hour
 
-// handoverTime is how long a scheduler may take to start a step after its prolog. After a longer gap, the job has done other work.
-const handoverTime = 3 * time.Second
-
 // waitLog records when callers were blocked on the image. Tracker.mu guards it.
 type waitLog struct {
 	spans        []control.Phase // those that have ended
 	lastEnd      time.Duration   // of the last of them, which may have been merged with earlier ones
 	open         *openSpan       // nil if nobody is waiting
 	step         string          // of the first caller; a prolog has none
-	handedOver   bool            // a caller has come after the first had left
 	laterHelper  time.Duration   // the part of AddLaterWait's spans in which credential helpers ran
 	prefetched   int64
 	released     time.Duration
@@ -62,16 +58,12 @@ func (t *Tracker) BeginWait(metric *telemetry.Waiting, step string, waited time.
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	w := &t.waits
-	isOver, missed := t.state.Done() || w.released > 0, t.missedWait()
-	w.handedOver = w.handedOver || w.isBetweenSpans()
+	isOver := t.state.Done() || w.released > 0
 	if len(w.spans) == 0 && w.open == nil {
 		w.step, w.prefetched, w.downtimeSeen = step, t.Received(), t.downtime()
-	} else if isOver && missed == 0 {
-		return func() {}
 	} else if isOver {
-		waited = missed
+		return func() {}
 	}
-	waited = max(waited, missed)
 	if w.open == nil {
 		t.beginSpan(metric, "", waited)
 	}
@@ -133,23 +125,6 @@ func (t *Tracker) AddLaterWait(metric *telemetry.Waiting, name string, waited, h
 		t.beginSpan(metric, name, waited)
 		t.endSpan()
 	}
-}
-
-// missedWait returns for how long the image was not ready since a prolog has stopped waiting, if a step takes over from it now.
-func (t *Tracker) missedWait() time.Duration {
-	w := &t.waits
-	followsProlog := w.isBetweenSpans() && w.step == "" && !w.handedOver
-	if !followsProlog || w.released > 0 {
-		return 0
-	}
-	left, now := w.lastEnd, time.Since(t.Began)
-	switch {
-	case now-left > handoverTime || t.state.Phase == control.PhaseFailed:
-		return 0
-	case t.state.Done():
-		return max(0, t.state.Took-left)
-	}
-	return now - left
 }
 
 // AddMountWait records that a user's process has just spent some time preparing its own mount of the staged image.

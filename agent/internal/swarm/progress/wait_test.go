@@ -10,13 +10,13 @@ import (
 	"github.com/muster-hpc/muster/internal/stopwatch"
 )
 
-// The prolog stops waiting after 10 s.
+// The prolog stops waiting after 10 s. Until its step, the script does other work.
 func TestStepTakesOverFromProlog(t *testing.T) {
 	const s = time.Second
 	for _, row := range []struct{ step, ready, want time.Duration }{
-		{12 * s, 15 * s, 15 * s},
-		{12 * s, 11 * s, 11 * s},
-		{20 * s, 25 * s, 15*s - time.Millisecond}, // the script has done other work
+		{12 * s, 15 * s, 13*s - time.Millisecond},
+		{12 * s, 11 * s, 10 * s},
+		{20 * s, 25 * s, 15*s - time.Millisecond},
 		{20 * s, 11 * s, 10 * s},
 		{10 * s, 8 * s, 8 * s},
 	} {
