@@ -12,7 +12,9 @@ import (
 	"github.com/muster-hpc/muster/cmd/muster/internal/analyze/reports/kubejob"
 	"github.com/muster-hpc/muster/cmd/muster/internal/cli/render"
 	"github.com/muster-hpc/muster/cmd/muster/internal/cli/units"
+	"github.com/muster-hpc/muster/internal/interval"
 	"github.com/muster-hpc/muster/report"
+	"github.com/muster-hpc/muster/ztoc"
 )
 
 // PrintList writes stages as a table, or with quiet only the names of their jobs.
@@ -39,8 +41,12 @@ func readyAfter(s control.Record) (took time.Duration) {
 	if len(waits) == 0 {
 		return s.State.Took
 	}
+	var spans []ztoc.Range
 	for _, w := range waits {
-		took += w.End - w.Start
+		spans = append(spans, ztoc.Range{Start: int64(w.Start), End: int64(w.End)})
+	}
+	for _, s := range interval.Union(spans) { // attempts may overlap
+		took += time.Duration(s.Len())
 	}
 	return took
 }
