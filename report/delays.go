@@ -74,6 +74,9 @@ func (r *Report) explain(by route, run, earlier, ofImage []*visit) {
 	if r.Reads != nil {
 		r.slowSender = slowSender(e.hostsDuringReads(), r.Reads.Seconds)
 		r.Reads.Source = e.readSource()
+		if e.diskMayPassForLink() {
+			r.slowSender, r.Reads.Source = "", sourceUnknown
+		}
 		r.originRate = e.originRate()
 	}
 	r.Delays = slices.Concat(e.lateStart(), e.earlierRun(earlier), e.start(), e.reads())

@@ -44,7 +44,8 @@ func (e explainer) blameIsolation(delays []Delay) {
 		movesData := d.Phase == phaseRead || d.Phase == phaseDownload || d.Phase == phaseIndex
 		asksPeers := movesData || slices.Contains([]string{phaseResolve, phaseChecks, control.PartRendezvous}, d.Phase)
 		tookOwnCopy := movesData && d.Kind == CauseOrigin && e.r.Bytes.Peer == 0 && !isOnlyOneLeft
-		waitedInVain := asksPeers && d.Kind == CauseUnknown
+		gotDataFromPeers := movesData && sharedOneCopy // as when an agent has only restarted
+		waitedInVain := asksPeers && d.Kind == CauseUnknown && !gotDataFromPeers
 		remedy := seeNote
 		switch {
 		case d.Kind == causeNoIndex && delayedTheJob && !sharedOneCopy && !isOnlyOneLeft:

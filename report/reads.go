@@ -126,6 +126,15 @@ func (e explainer) readSource() string {
 	return sourceUnknown
 }
 
+// diskMayPassForLink reports whether a link is named for reads that have also waited for their node's writes. Such a node receives slowly.
+func (e explainer) diskMayPassForLink() bool {
+	reads := e.r.Reads
+	namesLink := strings.HasPrefix(reads.Source, sourceLink) || reads.Source == sourceLinks
+	return namesLink && slices.ContainsFunc(e.run, func(v *visit) bool {
+		return v.State.Host == reads.Host && v.Waits.Work.Write.Seconds() >= enough*reads.Seconds
+	})
+}
+
 // slowDiskInReads returns the node whose writes have taken most of the reads' time, or "".
 func (e explainer) slowDiskInReads() string {
 	writer := slices.MaxFunc(e.run, func(a, b *visit) int { return cmp.Compare(a.Waits.Work.Write, b.Waits.Work.Write) })

@@ -310,3 +310,38 @@ func TestBackgroundDownloadDoesNotExplainReadsBehindADisk(t *testing.T) {
 		t.Errorf("%+v, %v", r.Reads, err)
 	}
 }
+
+// One agent has restarted during reads that a slow registry delays. The nodes have still shared one copy.
+func TestRestartDoesNotMakeReadsAWaitForTheNetwork(t *testing.T) {
+	stage, hosts := stageOf(2)
+	for i := range hosts {
+		c := &hosts[i].Records[0]
+		c.Asked, c.State.Bytes = control.Mounted, control.Sources{Origin: c.State.Total / 2, Peer: c.State.Total / 2}
+		c.Waits = control.Waits{Reads: 9 * second, Work: control.Work{Peer: second / 10}}
+	}
+	stage.Asked, hosts[0].Records[0].State.Fallback = control.Mounted, firewall.BetweenTasks("node0000", "node0001")
+	r, err := report.Of(stage, hosts, 0)
+	if err != nil {
+		t.Fatal(err)
+	}
+	if d := r.Delays[0]; d.Phase != "read" || d.Kind != report.CauseUnknown {
+		t.Errorf("%+v", d)
+	}
+}
+
+// One node receives slowly for 1.5 s of reads. That is its link, unless it was writing for most of that time.
+func TestShortStallOfADiskIsNoSlowLink(t *testing.T) {
+	for write, want := range map[time.Duration]string{0: "network link of node node0002", 1400 * time.Millisecond: "image's data"} {
+		stage, hosts := stageOf(4)
+		for i := range hosts {
+			c := &hosts[i].Records[0]
+			c.Asked, c.State.Bytes = control.Mounted, control.Sources{Peer: 30e6}
+			c.Waits = control.Waits{Reads: second / 10, Work: control.Work{Peer: second / 10, Paced: 30e6}}
+		}
+		stage.Asked = control.Mounted
+		hosts[2].Records[0].Waits = control.Waits{Reads: 1500 * time.Millisecond, Work: control.Work{Peer: 1500 * time.Millisecond, Paced: 30e6, Write: write}}
+		if r, err := report.Of(stage, hosts, 0); err != nil || r.Reads.Source != want {
+			t.Errorf("with %v of writes: %+v, %v", write, r.Reads, err)
+		}
+	}
+}
