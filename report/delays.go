@@ -296,11 +296,13 @@ func (e explainer) slowToPrepare(seconds float64) string {
 		return isInOtherLaunch && v.ID != e.longest.ID
 	})
 	// Two nodes that are waiting at the same time meet, unless there is a firewall, or the others have met earlier and are gone.
-	someMet := slices.ContainsFunc(inLaunch, func(v *visit) bool { return v.Nodes > 1 && !v.WaitOnly && v.isReady() && v.ID != e.longest.ID })
+	met := func(v *visit) bool { return v.Nodes > 1 && !v.WaitOnly && v.isReady() && v.ID != e.longest.ID }
+	someMet := slices.ContainsFunc(inLaunch, met)
 	missedAnother := func(waiter *visit) bool {
-		return !someMet && slices.ContainsFunc(inLaunch, func(v *visit) bool {
+		return slices.ContainsFunc(inLaunch, func(v *visit) bool {
 			both, _ := interval.Split(v.rendezvous, waiter.rendezvous)
-			return v.ID != waiter.ID && v.State.Host != waiter.State.Host && length(both) >= enough*seconds
+			couldBeMet := !someMet || met(v)
+			return couldBeMet && v.ID != waiter.ID && v.State.Host != waiter.State.Host && length(both) >= enough*seconds
 		})
 	}
 	cameTooLate := func(slow, waiter *visit) bool {

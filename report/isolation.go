@@ -44,7 +44,7 @@ func (e explainer) blameIsolation(delays []Delay) {
 		movesData := d.Phase == phaseRead || d.Phase == phaseDownload || d.Phase == phaseIndex
 		asksPeers := movesData || slices.Contains([]string{phaseResolve, phaseChecks, control.PartRendezvous}, d.Phase)
 		tookOwnCopy := movesData && d.Kind == CauseOrigin && e.r.Bytes.Peer == 0 && !isOnlyOneLeft
-		gotDataFromPeers := movesData && sharedOneCopy // as when an agent has only restarted
+		gotDataFromPeers := movesData && sharedOneCopy && e.silentPeer(isolated) == "" // as when an agent has only restarted
 		waitedInVain := asksPeers && d.Kind == CauseUnknown && !gotDataFromPeers
 		remedy := seeNote
 		switch {

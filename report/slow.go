@@ -214,8 +214,12 @@ func why(h Host, hosts map[string]Host, mid worked, more float64, source, downlo
 		list = append(list, found{causeAtParent(hosts[l.Host], mid, l.Waited.Seconds()), s, fmt.Sprintf("waited %.1f s for peers before failing over, most for %s: %s", w.late, l.Host, l.Why)})
 	}
 	writesSlowly := mid.writes == 0 || w.writes < lower*mid.writes
-	if writesSlowly && w.write-mid.write >= enough*more { // a node that cannot write does not receive either, from any source
-		return CauseDisk, fmt.Sprintf("its disk took %s, the median node's %s; its CPUs waited %.0f %% of the time for disks", mbs(w.writes), mbs(mid.writes), 100*h.Work.IOWait)
+	if s := w.write - mid.write; s > 0 && writesSlowly {
+		text := fmt.Sprintf("its disk took %s, the median node's %s; its CPUs waited %.0f %% of the time for disks", mbs(w.writes), mbs(mid.writes), 100*h.Work.IOWait)
+		if s >= lower*more { // a node that cannot write does not receive either, from any source
+			return CauseDisk, text
+		}
+		list = append(list, found{CauseDisk, s, text})
 	}
 	onLink := lostOnLink(h, mid)
 	fetchesSlowly := mid.origins == 0 || w.origins <= lower*mid.origins || mid.origin == 0
