@@ -74,7 +74,7 @@ func (r *Report) explain(by route, run, earlier, ofImage []*visit) {
 	if r.Reads != nil {
 		r.slowSender = slowSender(e.hostsDuringReads(), r.Reads.Seconds)
 		r.Reads.Source = e.readSource()
-		if e.diskMayPassForLink() {
+		if e.diskMayPassForNetwork() {
 			r.slowSender, r.Reads.Source = "", sourceUnknown
 		}
 		r.originRate = e.originRate()

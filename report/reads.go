@@ -126,13 +126,12 @@ func (e explainer) readSource() string {
 	return sourceUnknown
 }
 
-// diskMayPassForLink reports whether a link is named for reads that have also waited for their node's writes. Such a node receives slowly.
-func (e explainer) diskMayPassForLink() bool {
+// diskMayPassForNetwork reports whether links or peers are named for reads that a node's writes would explain too. A node that cannot
+// write receives and forwards slowly.
+func (e explainer) diskMayPassForNetwork() bool {
 	reads := e.r.Reads
-	namesLink := strings.HasPrefix(reads.Source, sourceLink) || reads.Source == sourceLinks
-	return namesLink && slices.ContainsFunc(e.run, func(v *visit) bool {
-		return v.State.Host == reads.Host && v.Waits.Work.Write.Seconds() >= enough*reads.Seconds
-	})
+	namesNetwork := strings.HasPrefix(reads.Source, sourceLink) || reads.Source == sourceLinks || reads.Source == sourcePeers
+	return namesNetwork && slices.ContainsFunc(e.run, func(v *visit) bool { return v.Waits.Work.Write.Seconds() >= enough*reads.Seconds })
 }
 
 // slowDiskInReads returns the node whose writes have taken most of the reads' time, or "".

@@ -345,3 +345,19 @@ func TestShortStallOfADiskIsNoSlowLink(t *testing.T) {
 		}
 	}
 }
+
+// A disk stalls for 6 s of 8.4 s of reads, which is too little to name it. The other nodes have sent the data.
+func TestStalledDiskIsNotBlamedOnTheOtherNodes(t *testing.T) {
+	for write, want := range map[time.Duration]string{0: "other nodes", 6 * second: "image's data"} {
+		stage, hosts := stageOf(3)
+		for i := range hosts {
+			c := &hosts[i].Records[0]
+			c.Asked, c.State.Bytes = control.Mounted, control.Sources{Peer: 30e6}
+			c.Waits = control.Waits{Reads: 7 * second, Work: control.Work{Peer: 3 * second, Paced: 30e6}}
+		}
+		stage.Asked, hosts[1].Records[0].Waits.Reads, hosts[1].Records[0].Waits.Work.Write = control.Mounted, 8400*time.Millisecond, write
+		if r, err := report.Of(stage, hosts, 0); err != nil || r.Reads.Source != want {
+			t.Errorf("with %v of writes: %+v, %v", write, r.Reads, err)
+		}
+	}
+}
