@@ -86,7 +86,7 @@ func (e explainer) readSource() string {
 	switch {
 	case wasPaused:
 		return e.by.downloader() + " of node " + paused.Host
-	case slowDisk != "" && !mayBeLinks && !isOriginFast && e.waitedForOrigin(toExplain, e.hostsDuringReads(), (*visit).originWaitBesideDisks):
+	case slowDisk != "" && !mayBeLinks && !isOriginFast && e.waitedForOrigin(toExplain, e.hostsDuringReads(), originWaitBeside(slowDisk)):
 		return originOf(r.Image)
 	case slowDisk != "":
 		return sourceDisk + slowDisk
@@ -130,8 +130,14 @@ func (e explainer) readSource() string {
 // write receives and forwards slowly.
 func (e explainer) diskMayPassForNetwork() bool {
 	reads := e.r.Reads
-	namesNetwork := strings.HasPrefix(reads.Source, sourceLink) || reads.Source == sourceLinks || reads.Source == sourcePeers
-	return namesNetwork && slices.ContainsFunc(e.run, func(v *visit) bool { return v.Waits.Work.Write.Seconds() >= enough*reads.Seconds })
+	node, namesOneLink := strings.CutPrefix(reads.Source, sourceLink)
+	namesAllNodes := reads.Source == sourceLinks || reads.Source == sourcePeers
+	return slices.ContainsFunc(e.run, func(v *visit) bool {
+		isAtAnEnd := v.State.Host == node || v.State.Host == reads.Host
+		isOnThatLink := namesOneLink && isAtAnEnd
+		isInvolved := namesAllNodes || isOnThatLink
+		return isInvolved && v.Waits.Work.Write.Seconds() >= enough*reads.Seconds
+	})
 }
 
 // slowDiskInReads returns the node whose writes have taken most of the reads' time, or "".
@@ -143,9 +149,15 @@ func (e explainer) slowDiskInReads() string {
 	return writer.State.Host
 }
 
-// originWaitBesideDisks is originWaitOfReads without the node's writes, during which its requests to the origin stay open.
-func (v *visit) originWaitBesideDisks() float64 {
-	return min(v.originWaitOfReads(), v.reads()) - v.Waits.Work.Write.Seconds()
+// originWaitBeside returns a function like originWaitOfReads that leaves out writes, during which requests to the origin stay open.
+// Without agents, a command on the node with the slow disk may have waited for another command's writes, which it has not measured.
+func originWaitBeside(slowDisk string) func(*visit) float64 {
+	return func(v *visit) float64 {
+		if v.Agentless && v.State.Host == slowDisk {
+			return 0
+		}
+		return min(v.originWaitOfReads(), v.reads()) - v.Waits.Work.Write.Seconds()
+	}
 }
 
 // mayHaveAwaitedPeers reports whether a node's peers have measurably delayed its reads. Releases up to 0.3.0 did not measure that.

@@ -340,6 +340,7 @@ func TestShortStallOfADiskIsNoSlowLink(t *testing.T) {
 		}
 		stage.Asked = control.Mounted
 		hosts[2].Records[0].Waits = control.Waits{Reads: 1500 * time.Millisecond, Work: control.Work{Peer: 1500 * time.Millisecond, Paced: 30e6, Write: write}}
+		hosts[0].Records[0].Waits.Work.Write = second // for another job
 		if r, err := report.Of(stage, hosts, 0); err != nil || r.Reads.Source != want {
 			t.Errorf("with %v of writes: %+v, %v", write, r.Reads, err)
 		}
@@ -359,5 +360,22 @@ func TestStalledDiskIsNotBlamedOnTheOtherNodes(t *testing.T) {
 		if r, err := report.Of(stage, hosts, 0); err != nil || r.Reads.Source != want {
 			t.Errorf("with %v of writes: %+v, %v", write, r.Reads, err)
 		}
+	}
+}
+
+// Without agents, two commands on one node read an image. One writes it to a slow disk, and the other waits for that.
+func TestCommandThatWaitsForAnothersWritesIsNoWitnessOfTheRegistry(t *testing.T) {
+	var stages []control.Record
+	for i, write := range []time.Duration{9 * second, 0} {
+		stages = append(stages, control.Record{
+			ID: string(rune('a' + i)), Job: "slurm-1", Image: "localhost/app:1", Hosts: []string{"n1"}, Agentless: true, Asked: control.Mounted, Began: began,
+			State:     control.HostState{Host: "n1", Phase: control.PhaseDone, Took: second, Bytes: control.Sources{Origin: 20e6}},
+			StartWait: &control.StartWait{Spans: []control.Phase{{End: second}}},
+			Waits:     control.Waits{Reads: 10 * second, Origin: 10 * second, Work: control.Work{Write: write}},
+		})
+	}
+	all, err := report.OfJob(stages, []control.HostRecords{{Host: "n1", Records: stages}}, 0)
+	if err != nil || all[0].Reads.Source != "disk of node n1" {
+		t.Errorf("%+v, %v", all[0].Reads, err)
 	}
 }
