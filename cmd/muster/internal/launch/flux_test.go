@@ -21,8 +21,18 @@ func TestFluxJobIsNamedAfterItsBatch(t *testing.T) {
 	}
 }
 
+func TestFluxPathMayBeginWithTheNameOfTheTopInstance(t *testing.T) {
+	for _, root := range []string{"", "/sys", "/test-4711", "/single-4711", "/slurm.pmix.3.0", "/3.0", "/4711"} {
+		for path, want := range map[string]string{"/ƒ8": "f8", "/ƒA/ƒ8": "fA f8", "/fA/fB/f8": "fA fB f8", "/fA/f9": "f8", "": "f8"} {
+			if got := strings.Join(FluxAncestry(7, root+path), " "); got != want {
+				t.Errorf("%s: got %s, want %s", root+path, got, want)
+			}
+		}
+	}
+}
+
 func FuzzFluxAncestry(f *testing.F) {
-	for _, path := range []string{"", "/", "/ƒA/f8", "/../f8", "/fA//f8"} {
+	for _, path := range []string{"", "/", "/ƒA/f8", "/../f8", "/fA//f8", "/sys/fA/f8"} {
 		f.Add(uint64(7), path)
 	}
 	f.Fuzz(func(t *testing.T, job uint64, path string) {

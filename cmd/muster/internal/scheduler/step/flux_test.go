@@ -18,6 +18,9 @@ func TestFluxStepBelongsToTheJobThatItsSchedulerNames(t *testing.T) {
 	for _, x := range []struct{ path, brokers, job, number string }{
 		{"/f8", "MUSTER_JOB=flux-fZ", "flux-f8", ""},
 		{"/fA/fB/f8", "MUSTER_JOB=flux-fZ", "flux-fA", "fB.f8"},
+		{"/sys/fA/fB/f8", "MUSTER_JOB=flux-fZ", "flux-fA", "fB.f8"},
+		{"/single-4711/f8", "FLUX_ENCLOSING_ID=fA", "flux-fA", "f8"},
+		{"/3.0/fA/f8", "MUSTER_JOB=slurm-3", "slurm-3", "fA.f8"},
 		{"/f8", "FLUX_ENCLOSING_ID=fA", "flux-fA", "f8"},
 		{"/f8", "SLURM_JOB_ID=3", "slurm-3", "f8"},
 		{"/f8", "SLURM_JOB_ID=4 MUSTER_JOB=slurm-3", "flux-f8", ""},
