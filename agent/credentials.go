@@ -16,5 +16,13 @@ func (a *Agent) freshSecret(ctx context.Context, q resolve.Request) (secret map[
 	if q.FromContainerd() {
 		secret = origin.Secrets(a.mirror.Secrets.Latest(q.Image)).Renewed(secret)
 	}
-	return secret, err
+	return a.withFileSecret(q.Image, secret), err
+}
+
+// withFileSecret adds the credentials in the node's private files to a secret of containerd or of prestaging.
+func (a *Agent) withFileSecret(image string, secret map[string]string) map[string]string {
+	if a.o.FileSecret == nil {
+		return secret
+	}
+	return origin.Secrets(secret).Renewed(a.o.FileSecret(image))
 }

@@ -75,6 +75,9 @@ type Options struct {
 	OwnerCredentials func(ctx context.Context, job, image string, uid, gid uint32) map[string]string
 	// PrestageLogin returns the credentials for an image of Prestage. Nil: none.
 	PrestageLogin func(ctx context.Context, image string) (map[string]string, error)
+	// FileSecret, if not nil, returns the secret with which Repository uses the credentials in the node's private files, such as
+	// client keys. It is added to the requests of containerd and of prestaging.
+	FileSecret func(image string) map[string]string
 	// NodeCredentials, if not nil, returns the node's current credentials for an image. They are used for prestaging, and to
 	// complete containerd's images.
 	NodeCredentials func(ctx context.Context, image string) (map[string]string, error)

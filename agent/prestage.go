@@ -62,18 +62,18 @@ func (a *Agent) prestageOne(image string, secret map[string]string) (*swarm.Job,
 	if err != nil {
 		return nil, err
 	}
-	if len(secret) == 0 && a.o.PrestageLogin != nil && slices.Contains(a.o.Prestage, image) {
+	if !origin.Secrets(secret).HasLogin() && a.o.PrestageLogin != nil && slices.Contains(a.o.Prestage, image) {
 		if secret, err = a.o.PrestageLogin(a.swarm.Context(), image); err != nil {
 			return nil, fmt.Errorf("image %s: %w", image, err)
 		}
 	}
-	if len(secret) == 0 && a.o.NodeCredentials != nil {
+	if !origin.Secrets(secret).HasLogin() && a.o.NodeCredentials != nil {
 		secret, err = a.o.NodeCredentials(a.swarm.Context(), image)
 		if err != nil {
 			a.log.Warn("prestaging without the node's credentials", "image", image, "cause", err)
 		}
 	}
-	return a.swarm.Prestage(ref, secret)
+	return a.swarm.Prestage(ref, a.withFileSecret(image, secret))
 }
 
 // prestage brings images and tells how it goes, until all are here or have failed.

@@ -153,5 +153,6 @@ func (e *endpoint) loginHost() string {
 }
 
 func (e *endpoint) loginHint() string {
-	return "check the name and, if the image is private, run docker login " + e.loginHost() + " or log in with podman, Apptainer or enroot"
+	return "check the name and, if the image is private, run docker login " + e.loginHost() + " or log in with podman, Apptainer or enroot" +
+		e.cfg.withheldNote()
 }

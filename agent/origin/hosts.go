@@ -31,6 +31,8 @@ type hostConfig struct {
 	ca         []string    // PEM files
 	clients    [][2]string // certificate and key files; the key may be in the certificate's file
 	header     http.Header
+	file       string        // the hosts.toml that has the header
+	withheld   string        // a private file whose secret this client may not use
 	dial       time.Duration // dial timeout; 0 means the default
 	named      bool          // configured by the administrator, and so exempt from Options.Networks
 
@@ -169,7 +171,7 @@ func hostOrder(b []byte, hosts map[string]tomlHost) []string {
 }
 
 func (t tomlHost) config(server, dir string) (hostConfig, error) {
-	c := hostConfig{skipVerify: t.SkipVerify}
+	c := hostConfig{skipVerify: t.SkipVerify, file: filepath.Join(dir, "hosts.toml")}
 	if server != "" {
 		u, err := hostURL(server, t.OverridePath)
 		if err != nil {

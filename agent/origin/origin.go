@@ -69,6 +69,11 @@ type Options struct {
 	// CertsDir holds HOST/hosts.toml files in containerd's form; "" is /etc/containerd/certs.d. A
 	// directory that does not exist is an empty one.
 	CertsDir string
+	// ForOthers says that the client makes requests for other users, as an agent does. It then uses the headers of a hosts.toml and
+	// the key of a client certificate only if all users can read their file, or if Shown proves that its user can.
+	ForOthers bool
+	// Shown is what Client.Secrets returned to that user.
+	Shown Secrets
 	// Except lists mirrors (host:port) that are skipped even if they are configured, so that a mirror does not send
 	// requests to itself.
 	Except []string

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"maps"
+	"net/url"
 	"slices"
 	"strconv"
 	"strings"
@@ -13,7 +14,8 @@ import (
 )
 
 // Secrets are a user's credentials for one image, in the form in which they are handed to an agent. Keys are "HOST",
-// then "HOST#1", "HOST#2" and so on for alternatives. Values are "USER:PASSWORD"; tokens have reserved user names.
+// then "HOST#1", "HOST#2" and so on for alternatives. Values are "USER:PASSWORD"; tokens have reserved user names. A reserved key
+// has the hashes of the secrets in private files that the user can read.
 type Secrets map[string]string
 
 const (
@@ -32,6 +34,9 @@ func secretKey(host string, n int) string {
 // Secrets collects the client's credentials for ref's registry and mirrors, without a request. Broken sources are
 // logged and skipped, since the image may be public.
 func (c *Client) Secrets(ctx context.Context, ref Reference) Secrets {
+	if u, err := url.Parse(ref.URL); err == nil && ref.URL != "" {
+		return fileSecrets(c.webHost(u))
+	}
 	if ref.IsLocal() || ref.URL != "" {
 		return nil
 	}
@@ -41,7 +46,9 @@ func (c *Client) Secrets(ctx context.Context, ref Reference) Secrets {
 	}
 	secrets := Secrets{}
 	lookup := ctx
+	var hosts []hostConfig
 	for _, e := range slices.Backward(up.endpoints) {
+		hosts = append(hosts, e.cfg)
 		var found []Credential
 		for len(found) < maxCredentials {
 			cred, _ := c.credential(lookup, e, e.repository(ref), found)
@@ -58,6 +65,7 @@ func (c *Client) Secrets(ctx context.Context, ref Reference) Secrets {
 			found = append(found, cred)
 		}
 	}
+	maps.Copy(secrets, fileSecrets(hosts...))
 	if len(secrets) == 0 {
 		return nil
 	}

@@ -363,6 +363,12 @@ func (e *endpoint) needsTLS(a *response) bool {
 func (r *remote) transportFailure(e *endpoint, c *call, host string, cause error) *endpointError {
 	err, permanent := r.c.transportError(r.up.registry, host, cause)
 	err.Op, err.Image = c.op, r.ref.String()
+	op, _ := errors.AsType[*net.OpError](cause)
+	isTLSAlert := op != nil && op.Op == "remote error"
+	if isTLSAlert && e.cfg.withheld != "" {
+		err.Err, err.Message, permanent = ErrUnauthorized, "it requires a client certificate"+e.cfg.withheldNote(), true
+		err.Next, err.jobRemedy = "ask an administrator for access", ""
+	}
 	if permanent {
 		return &endpointError{retryPolicy: tryOtherEndpoint, err: err}
 	}

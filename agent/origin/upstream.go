@@ -49,6 +49,9 @@ const (
 	containersDir  = "/etc/containers"
 )
 
+// systemCertsDirs have the certificates of podman and docker, in a directory for each registry.
+var systemCertsDirs = []string{containersDir + "/certs.d", "/etc/docker/certs.d"}
+
 func loadRegistriesConf() (registriesconf.Config, error) {
 	return registriesconf.Load(registriesconf.Files(containersDir))
 }
@@ -63,8 +66,9 @@ func (c *Client) upstream(ref Reference) (*upstream, error) {
 	}
 	hosts := c.hostsFor(ref, route)
 	key := ref.Registry
-	for _, h := range hosts {
-		key += fmt.Sprintf(" %v %s", h, h.tlsStamp())
+	for i, h := range hosts {
+		hosts[i] = c.permitted(h)
+		key += fmt.Sprintf(" %v %s", hosts[i], hosts[i].tlsStamp())
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -137,7 +141,7 @@ func (c *Client) hostsFile(registry string) hostsFile {
 	if s := &f.server; s.base.Host != "" {
 		complete(s)
 	} else {
-		for _, dir := range []string{conffile.Home(".config/containers/certs.d"), containersDir + "/certs.d", "/etc/docker/certs.d"} {
+		for _, dir := range append([]string{conffile.Home(".config/containers/certs.d")}, systemCertsDirs...) {
 			if dir != "" && !s.hasCertificates() {
 				other, _ := dockerCerts(filepath.Join(dir, registry)) // optional, and often closed to users
 				s.ca, s.clients = other.server.ca, other.server.clients

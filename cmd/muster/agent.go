@@ -68,7 +68,7 @@ func (a *app) agent(cmd *cobra.Command) (err error) {
 		return err
 	}
 	defer o.MountLog.Close()
-	o.OwnerCredentials = job.Lookup{}.OwnerCredentials
+	o.OwnerCredentials = job.Lookup{CertsDir: a.cfg.Origin.CertsDir}.OwnerCredentials
 	removeContainers := job.DiscardContainersOfEarlierBoots(a.hookCall())
 	go removeContainers()
 	d, err := service.New(o)

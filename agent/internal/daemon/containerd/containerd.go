@@ -39,6 +39,9 @@ type Options struct {
 	Unpack      []string
 	DiskLimit   int
 	Log         *slog.Logger
+
+	// WithFileSecret adds the credentials in the node's private files, which containerd uses too, to an image's secret.
+	WithFileSecret func(image string, secret map[string]string) map[string]string
 }
 
 // checkInterval is how often the images are looked at in the background.

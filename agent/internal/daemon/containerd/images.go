@@ -54,7 +54,7 @@ func (c images) Resolve(ctx context.Context, name, manifest string) (string, err
 	if ref.Digest != "" {
 		return ref.String(), nil
 	}
-	img, err := c.Swarm.Resolver.Anonymous(ctx, ref.String(), "")
+	img, err := c.Swarm.Resolver.Direct(ctx, ref.String(), c.WithFileSecret(ref.String(), nil))
 	return ref.WithDigest(img.Digest).String(), err
 }
 
@@ -91,7 +91,7 @@ func (c images) unpacked(ctx context.Context, image string) (got snapshotter.Sta
 	if len(c.Trees) == 0 {
 		return got
 	}
-	img, err := c.Swarm.Resolver.Anonymous(ctx, image, "")
+	img, err := c.Swarm.Resolver.Direct(ctx, image, c.WithFileSecret(image, nil))
 	if err != nil {
 		return got
 	}
@@ -188,12 +188,15 @@ func (c images) request(t snapshotter.Tree) resolve.Request {
 		Secret: c.Mirror.Secrets.Of(t.Image), Pulled: c.pins.restore(t.Image),
 	}
 	for _, j := range c.jobs(t.Image) {
-		if q.Secret == nil { // the mirror has forgotten it
+		if !hasLogin(q) { // the mirror has forgotten it
 			q.Secret = j.Request().Secret
 		}
 	}
+	q.Secret = c.WithFileSecret(t.Image, q.Secret)
 	return q
 }
+
+func hasLogin(q resolve.Request) bool { return origin.Secrets(q.Secret).HasLogin() }
 
 func (c images) jobs(image string) []*swarm.Job {
 	return slices.DeleteFunc(c.Swarm.JobsOf(resolve.ContainerdJob, 0), func(j *swarm.Job) bool { return j.Request().Image != image })
@@ -205,7 +208,11 @@ func (c images) renew() {
 	for _, j := range c.Swarm.JobsOf(resolve.ContainerdJob, 0) {
 		s, q := j.Progress.State(), j.Request()
 		secret := c.Mirror.Secrets.Of(q.Image)
-		if s.Ready == control.Complete || secret == nil || maps.Equal(secret, q.Secret) {
+		if s.Ready == control.Complete || secret == nil {
+			continue
+		}
+		secret = c.WithFileSecret(q.Image, secret)
+		if maps.Equal(secret, q.Secret) {
 			continue
 		}
 		c.retry(j, secret)

@@ -94,7 +94,7 @@ func (s *supervisor) resumeAfterBoot(ctx context.Context, r pinRecord) {
 		return
 	}
 	q := s.request(snapshotter.Tree{Image: r.Name})
-	if q.Secret == nil { // peers ask for proof of access before the registry can refuse
+	if !hasLogin(q) { // peers ask for proof of access before the registry can refuse
 		q.Secret, _ = s.Swarm.FreshSecret(ctx, q) // the job tries again, and reports an error
 	}
 	s.resume(q)
@@ -143,7 +143,7 @@ func (s *supervisor) findFault(r pinRecord, state *imageState) *fault {
 func (c images) checkResumable(ctx context.Context, j *swarm.Job) error {
 	for began := time.Now(); time.Since(began) < resumeTimeout; {
 		q, received := j.Request(), j.Progress.State().Bytes
-		if !q.Pulled || q.Secret != nil || received.Origin+received.Peer > 0 || j.HasFiles() ||
+		if !q.Pulled || hasLogin(q) || received.Origin+received.Peer > 0 || j.HasFiles() ||
 			c.firstIncomplete(c.pins.get(q.Image).image.Lowest(q.Layers)) < 0 {
 			return nil
 		}

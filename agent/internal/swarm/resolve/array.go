@@ -128,11 +128,11 @@ func (w *watchedRepository) note(err error) error {
 	return err
 }
 
-// Anonymous resolves a reference without a user's credentials.
-func (r *Resolver) Anonymous(ctx context.Context, ref, platform string) (origin.Image, error) {
-	repo, err := r.Repository(ref, nil)
+// Direct resolves a reference for this node's platform, outside any job.
+func (r *Resolver) Direct(ctx context.Context, ref string, secret map[string]string) (origin.Image, error) {
+	repo, err := r.Repository(ref, secret)
 	if err != nil {
 		return origin.Image{}, err
 	}
-	return r.resolveServed(ctx, repo, platform)
+	return r.resolveServed(ctx, repo, "")
 }

@@ -42,6 +42,7 @@ func (d *Daemon) agentOptions() (agent.Options, error) {
 		TrimUserCache:    trimUserCache,
 		OwnerCredentials: d.o.OwnerCredentials,
 		NodeCredentials:  credprovider.Lookup(cfg.Containerd.CredentialProviderConfig, cfg.Containerd.CredentialProviderBinDir),
+		FileSecret:       func(image string) map[string]string { return d.registries.Load().FileSecret(image) },
 
 		BusyCPU:       cfg.Agent.BusyCPU,
 		BusyBandwidth: int64(cfg.Agent.BusyBandwidth),

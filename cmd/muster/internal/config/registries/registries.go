@@ -84,10 +84,16 @@ type mirrorUser struct {
 	credential origin.Credential
 }
 
-// New returns the clients of a configuration. count is told of each request, and may be nil.
-func New(cfg config.Config, version string, count func(origin.Request)) (r *Clients, err error) {
-	r = &Clients{Config: cfg, base: options(&cfg, version)}
-	r.base.OnRequest, r.base.Except, r.base.Networks = count, []string{cfg.Mirror.Listen}, Networks(&cfg)
+// New returns the daemon's clients for a configuration. count is told of each request, and may be nil.
+func New(cfg config.Config, version string, count func(origin.Request)) (*Clients, error) {
+	base := options(&cfg, version)
+	base.OnRequest, base.ForOthers = count, true
+	return newClients(cfg, base)
+}
+
+func newClients(cfg config.Config, base origin.Options) (r *Clients, err error) {
+	r = &Clients{Config: cfg, base: base}
+	r.base.Except, r.base.Networks = []string{cfg.Mirror.Listen}, Networks(&cfg)
 	r.base.MaxConns = cmp.Or(r.base.MaxConns, cfg.Agent.Requests)
 	r.mirror, err = lru.NewWithEvict(maxMirrorClients, func(_ mirrorUser, c *origin.Client) { _ = c.Close() })
 	if err != nil {
@@ -101,7 +107,7 @@ func New(cfg config.Config, version string, count func(origin.Request)) (r *Clie
 // ForMember returns how a swarm in a user's own process opens repositories. It may reach whatever the user can.
 func ForMember(cfg config.Config, version string) (func(string, map[string]string) (origin.Repository, error), error) {
 	cfg.Agent.RegistryNetworks = []string{"0.0.0.0/0", "::/0"}
-	r, err := New(cfg, version, nil)
+	r, err := newClients(cfg, options(&cfg, version))
 	if err != nil {
 		return nil, err
 	}
@@ -125,6 +131,16 @@ func Secret(
 	return c.Secrets(ctx, ref), nil
 }
 
+// FileSecret returns the secret with which a request uses the private files that the daemon can read, or nil.
+func (r *Clients) FileSecret(image string) map[string]string {
+	ref, err := origin.ParseReference(image)
+	if err != nil {
+		return nil // opening the repository reports it
+	}
+	secret, _ := Secret(context.Background(), &r.Config, ref, nil) // it fails only for options that are not set here
+	return secret
+}
+
 // ForJob opens a repository with the secret of a staging request, or anonymously.
 func (r *Clients) ForJob(image string, secret map[string]string) (origin.Repository, error) {
 	ref, err := origin.ParseReference(image)
@@ -143,11 +159,12 @@ func (r *Clients) ForJob(image string, secret map[string]string) (origin.Reposit
 func (r *Clients) jobClient(secret map[string]string) (*origin.Client, error) {
 	o := r.base
 	o.MaxWait = jobTimeout
-	o.Credentials = origin.Secrets(secret).Credentials()
+	o.Credentials, o.Shown = origin.Secrets(secret).Credentials(), secret
 	return origin.New(o)
 }
 
-// ForMirror opens a repository with the credential that a client of the mirror sent.
+// ForMirror opens a repository with the credential that a client of the mirror sent. Any local user can be that client, so it gets
+// no secret of a private file.
 func (r *Clients) ForMirror(image string, cred origin.Credential) (origin.Repository, error) {
 	ref, err := origin.ParseReference(image)
 	if err != nil {

@@ -25,7 +25,8 @@ import (
 
 // A Lookup finds the credentials of a job's user, by running muster as that user.
 type Lookup struct {
-	Program string // empty: this one
+	Program  string // empty: this one
+	CertsDir string // the site's origin.certs-dir, which may have private files that the user can read
 }
 
 const (
@@ -50,7 +51,8 @@ func (l Lookup) TimedCredentials(ctx context.Context, j jobhooks.Job, environ []
 		return nil, 0
 	}
 	// Most users have no credentials, and starting a process is slow.
-	if environ == nil && !mayFindAny(ctx, j.UID, j.GID, origin.CredentialFiles(who.Home, j.UID)...) {
+	files := append(origin.CredentialFiles(who.Home, j.UID), origin.CertificateDirs(l.CertsDir, j.Image)...)
+	if environ == nil && !mayFindAny(ctx, j.UID, j.GID, files...) {
 		return nil, 0
 	}
 	out, notes, err := l.hookAsUser(ctx, j, who, environ, "secret")
@@ -90,6 +92,7 @@ func (l Lookup) hookAsUser(ctx context.Context, j jobhooks.Job, who account.Acco
 	path := "PATH=" + who.Home + "/.local/bin:" + who.Home + "/bin:/usr/local/bin:/usr/bin:/bin"
 	cmd.Env = append([]string{"HOME=" + who.Home, path, "USER=" + who.Name}, environ...)
 	cmd.Env = slices.DeleteFunc(cmd.Env, func(e string) bool { return strings.HasPrefix(e, "MUSTER_") }) // a job does not configure hooks
+	cmd.Env = append(cmd.Env, "MUSTER_ORIGIN_CERTS_DIR="+l.CertsDir)
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true}
 	if uid := os.Geteuid(); uid == 0 || uid != int(j.UID) {
 		cmd.SysProcAttr.Credential = &syscall.Credential{Uid: j.UID, Gid: j.GID, Groups: groupsOf(ctx, who.Name)}

@@ -33,7 +33,8 @@ type Hooks struct {
 
 // New returns the hooks for one call.
 func New(c *hook.Call) *Hooks {
-	return &Hooks{Call: c, records: job.RecordsOf(c), stager: job.StagerOf(c), lookup: job.Lookup{Program: c.Program}, slurm: queue.Slurm{Call: c}}
+	lookup := job.Lookup{Program: c.Program, CertsDir: c.Origin.CertsDir}
+	return &Hooks{Call: c, records: job.RecordsOf(c), stager: job.StagerOf(c), lookup: lookup, slurm: queue.Slurm{Call: c}}
 }
 
 // lacksCredentials reports whether other credentials could change an outcome. The site's policy refuses with the same exit code.
