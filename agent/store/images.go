@@ -196,14 +196,14 @@ func readRecords[T any](s *Store, dir string, key func(T) string) ([]T, error) {
 	for _, n := range names {
 		v, err := readRecord[T](s.path(dir, n.Name()))
 		switch {
+		case err == nil && key(v) == n.Name():
+			out = append(out, v)
 		case errors.Is(err, fs.ErrNotExist):
 		case err != nil && !errors.Is(err, errDamaged) && n.Type().IsRegular():
 			return nil, err
-		case err != nil || key(v) != n.Name():
+		case isRecordName(n.Name()):
 			s.log.Warn("muster: removing a damaged record from the cache", "path", s.path(dir, n.Name()), "cause", err)
 			s.removeCounted(s.path(dir, n.Name())) // if this fails, the next call tries again
-		default:
-			out = append(out, v)
 		}
 	}
 	return out, nil

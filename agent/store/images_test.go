@@ -262,7 +262,7 @@ func TestDamagedRecords(t *testing.T) {
 		t.Fatal(err)
 	}
 	for name, text := range map[string]string{"torn": "", "zeros": "\x00\x00\x00", "moved": `{"key":"good"}`} {
-		if err := os.WriteFile(s.path(imagesDir, name), []byte(text), 0o600); err != nil {
+		if err := os.WriteFile(s.path(imagesDir, Key(name)), []byte(text), 0o600); err != nil {
 			t.Fatal(err)
 		}
 	}

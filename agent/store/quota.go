@@ -162,7 +162,7 @@ func (s *Store) scan() scanResult {
 		dir := filesDir + "/" + k.Name()
 		for _, n := range list(dir) {
 			it, ok := add(dir, n.Name())
-			if !ok {
+			if !ok || !isKindDir(k.Name()) {
 				continue
 			}
 			if dir == plainDir {
@@ -181,7 +181,8 @@ func (s *Store) scan() scanResult {
 	c.items = joinTables(c.items, tables)
 	for _, d := range []string{imagesDir, pinsDir, tmpDir} {
 		for _, n := range list(d) {
-			if it, ok := add(d, n.Name()); ok && d == tmpDir && strings.HasPrefix(n.Name(), warmTemp) {
+			it, ok := add(d, n.Name())
+			if ok && d == tmpDir && strings.HasPrefix(n.Name(), warmTemp) && isTempName(n.Name()) {
 				it.kind = KindWarm
 				c.items = append(c.items, it)
 			}

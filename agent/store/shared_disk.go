@@ -439,7 +439,7 @@ func (s *Store) UserStores() []string {
 		return nil
 	}
 	stores, _ := filepath.Glob(usersDir + "/muster-[0-9]*")
-	return stores
+	return slices.DeleteFunc(stores, func(dir string) bool { return !hasControlFile(dir) })
 }
 
 func (s *Store) isOnDiskOf(dir string) bool {

@@ -288,15 +288,8 @@ func (s *Store) hasRemains() bool {
 
 // writeFormat marks the directory as a store, unless it holds something else.
 func (s *Store) writeFormat() error {
-	names, err := os.ReadDir(s.dir)
-	if err != nil {
+	if err := s.checkOnlyOwnFiles(); err != nil {
 		return err
-	}
-	for _, n := range names {
-		// Another process may be making the same store at this moment.
-		if !ownName(n.Name()) {
-			return fmt.Errorf("the directory holds other files (%s): choose an empty one", n.Name())
-		}
 	}
 	name := s.path("format")
 	tmp := fmt.Sprintf("%s.%d", name, os.Getpid())
@@ -305,18 +298,6 @@ func (s *Store) writeFormat() error {
 		return err
 	}
 	return os.Rename(tmp, name)
-}
-
-// ownName reports whether a name in the store's directory is one of muster's, or one that a file system
-// makes itself.
-func ownName(n string) bool {
-	switch n {
-	case blobsDir, filesDir, imagesDir, pinsDir, tmpDir, "lock", "host", "usage", "lost+found":
-		return true
-	case "aliases", "importer", "mount.log", "mounts", "run", "state": // made by the store's users
-		return true
-	}
-	return strings.HasPrefix(n, "format") || strings.HasPrefix(n, "derived-")
 }
 
 // warnOnce logs why nothing is stored, the first time.

@@ -81,6 +81,9 @@ func (s *Store) sweepTemp() (removed int) {
 		return 0
 	}
 	for _, n := range names {
+		if !isTempName(n.Name()) {
+			continue
+		}
 		name := s.path(tmpDir, n.Name())
 		f, err := os.OpenFile(name, os.O_RDONLY|unix.O_NOFOLLOW|unix.O_NONBLOCK, 0)
 		if err != nil {
