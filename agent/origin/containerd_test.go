@@ -12,19 +12,17 @@ import (
 	"github.com/containerd/containerd/v2/core/remotes/docker/config"
 )
 
-// Both implementations derive the same endpoints from the same files. No request is sent.
+// Both implementations derive the same endpoints from the same valid files. No request is sent.
 func TestHostsMatchContainerd(t *testing.T) {
 	userWith(t, "", nil)
 	for _, text := range []string{
 		"",
-		"server = [",
 		"server = 'other.example'",
 		"server = 'http://other.example/prefix/'\ncapabilities = ['pull']",
 		"capabilities = ['pull']\n[header]\nX-A = 'b'",
 		"[host.'z.example']\n[host.'http://a.example:81/v2/']\ncapabilities = ['Pull', 'resolve']",
 		"[host.'m.example/v2/project']\noverride_path = true\n[host.'n.example']\noverride_path = true",
 		"[host.'m.example']\nskip_verify = true\nfuture = 1\n[host.'m.example'.header]\nX-A = ['b', 'c']",
-		"[host.'m.example']\ncapabilities = ['fly']",
 		"[host.'m.example']\r\ndial_timeout = '1s'\r\n",
 	} {
 		for dir, name := range map[string]string{

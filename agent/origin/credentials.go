@@ -53,7 +53,7 @@ func Static(host string, c Credential) Credentials {
 func Docker() Credentials {
 	return func(ctx context.Context, host, repository string) (Credential, error) {
 		search := searchOf(ctx)
-		conf, _ := loadRegistriesConf() // errors are logged when a repository is opened
+		conf, _ := loadRegistriesConf() // opening a repository reports an error
 		query := credentials.Query{Host: host, Repository: repository, Indirect: search.indirect, Helpers: conf.CredentialHelpers}
 		var errs []error
 		for found, err := range credentials.Find(ctx, query) {

@@ -22,7 +22,7 @@ func userWith(t *testing.T, host string, settings map[string]string) (home strin
 	}
 	all := map[string]string{
 		"$HOME": "~", "$XDG_RUNTIME_DIR": "~/run", "$ENROOT_SYSCONF_PATH": "~/etc", "$PATH": "~:/usr/bin:/bin",
-		"$CONTAINERS_REGISTRIES_CONF": "~/registries.conf",
+		"$CONTAINERS_REGISTRIES_CONF": "~/registries.conf", "registries.conf": "",
 	}
 	maps.Copy(all, settings)
 	for key, value := range all {
@@ -112,15 +112,13 @@ func TestBrokenSourcesDoNotBlockPublicImages(t *testing.T) {
 	const docker = ".docker/config.json"
 	hosts := "certs.d/" + w.Addr + "/hosts.toml"
 	for name, settings := range map[string]map[string]string{
-		"missing helper":  {docker: `{"credsStore":"absent"}`},
-		"failing helper":  {docker: `{"credsStore":"x"}`, "docker-credential-x": "#!/bin/sh\nexit 1"},
-		"not JSON":        {docker: "{"},
-		"directory":       {docker + "/file": ""},
-		"stale password":  {docker: `{"auths":{"@HOST@":` + authEntry("u:stale") + `}}`},
-		"stale token":     {docker: `{"auths":{"@HOST@":{"registrytoken":"stale"}}}`},
-		"registries.conf": {"registries.conf": "[[registry"},
-		"hosts.toml":      {hosts: "server = ["},
-		"certificates":    {hosts: "server = 'http://@HOST@'\nca = 'absent.pem'\nclient = 'absent.pem'"},
+		"missing helper": {docker: `{"credsStore":"absent"}`},
+		"failing helper": {docker: `{"credsStore":"x"}`, "docker-credential-x": "#!/bin/sh\nexit 1"},
+		"not JSON":       {docker: "{"},
+		"directory":      {docker + "/file": ""},
+		"stale password": {docker: `{"auths":{"@HOST@":` + authEntry("u:stale") + `}}`},
+		"stale token":    {docker: `{"auths":{"@HOST@":{"registrytoken":"stale"}}}`},
+		"certificates":   {hosts: "server = 'http://@HOST@'\nca = 'absent.pem'\nclient = 'absent.pem'"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			o := patient(Docker())

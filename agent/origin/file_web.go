@@ -38,7 +38,11 @@ func (c *Client) webRepository(ref Reference) (Repository, error) {
 		return nil, usage(ref.URL, "an address without TLS", "write https:// (without TLS, jobs need the site's origin.plain-http, "+
 			"and 'muster run' needs --origin-plain-http "+u.Host+")")
 	}
-	h := c.permitted(c.webHost(u))
+	h, err := c.webHost(u)
+	if err != nil {
+		return nil, err
+	}
+	h = c.permitted(h)
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	up := &upstream{registry: u.Host, endpoints: []*endpoint{c.endpoint(h)}, lastSource: newCache[ztoc.Digest, *endpoint]()}
@@ -52,14 +56,15 @@ func (c *Client) webRepository(ref Reference) (Repository, error) {
 }
 
 // webHost returns the configuration of a web server, which has only the certificates of its hosts.toml.
-func (c *Client) webHost(u *url.URL) hostConfig {
-	h := c.hostsFile(u.Host).server
+func (c *Client) webHost(u *url.URL) (hostConfig, error) {
+	f, err := c.hostsFile(u.Host)
+	h := f.server
 	if h.base.Host != u.Host {
 		h = hostConfig{}
 	}
 	h.base, h.header, h.ns = url.URL{Scheme: u.Scheme, Host: u.Host}, nil, ""
 	h.pull, h.anonymous, h.eitherScheme = true, true, false
-	return h
+	return h, err
 }
 
 // locateByContent is locate for a web file that is named by its content, without resolving it again, which would download

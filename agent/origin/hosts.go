@@ -1,7 +1,6 @@
 package origin
 
 import (
-	"cmp"
 	"errors"
 	"fmt"
 	"io/fs"
@@ -13,6 +12,7 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
+	"syscall"
 	"time"
 
 	"github.com/pelletier/go-toml/v2"
@@ -55,8 +55,8 @@ type certsDir struct {
 	dir string // or several, separated by colons as in config_path
 }
 
-// lookup reads the configuration of registry (host or host:port). ok is false if there is none.
-// f is usable even with an error.
+// lookup reads the configuration of registry (host or host:port). ok is false if there is none. A file that cannot be read whole is
+// an error, because it may redirect the registry.
 func (c *certsDir) lookup(registry string) (f hostsFile, ok bool, err error) {
 	var dirs []string
 	for _, root := range filepath.SplitList(c.dir) {
@@ -65,24 +65,27 @@ func (c *certsDir) lookup(registry string) (f hostsFile, ok bool, err error) {
 		}
 	}
 	for _, dir := range dirs {
-		st, err := os.Stat(dir)
-		if errors.Is(err, fs.ErrNotExist) || err == nil && !st.IsDir() {
+		if _, err := os.Lstat(dir); errors.Is(err, fs.ErrNotExist) || errors.Is(err, syscall.ENOTDIR) {
 			continue
 		}
+		st, err := os.Stat(dir)
 		if err != nil {
 			return f, false, certsError(registry, dir, err)
 		}
+		if !st.IsDir() {
+			continue
+		}
 		file := filepath.Join(dir, "hosts.toml")
 		b, err := conffile.Read(file)
-		if len(b) > 0 {
-			if f, err = parseHosts(b, dir); err == nil {
-				return f, true, nil
-			}
+		switch {
+		case err != nil:
+		case len(b) > 0:
+			f, err = parseHosts(b, dir)
+		default: // like containerd, use the directory's certificates
+			f, err = dockerCerts(dir)
 		}
-		// Like containerd, fall back on the directory's certificates if the file is missing, empty or broken.
-		f, dirErr := dockerCerts(dir)
-		if err = cmp.Or(err, dirErr); err != nil {
-			return f, false, certsError(registry, file, err)
+		if err != nil {
+			return hostsFile{}, false, certsError(registry, file, err)
 		}
 		return f, true, nil
 	}
@@ -90,7 +93,11 @@ func (c *certsDir) lookup(registry string) (f hostsFile, ok bool, err error) {
 }
 
 func certsError(registry, file string, err error) error {
-	return &Error{Image: registry, Message: clean(file + ": " + err.Error()), Next: "correct the file (containerd's docs/hosts.md describes it)", Err: ErrUsage, Cause: err}
+	remedy := "correct the file (containerd's docs/hosts.md describes it)"
+	if errors.Is(err, fs.ErrPermission) {
+		remedy = "ask an administrator to make it readable, or set MUSTER_ORIGIN_CERTS_DIR to a directory of your own"
+	}
+	return &Error{Image: registry, Message: clean(conffile.Explain(file, err).Error()), Next: remedy, Err: ErrUsage, Cause: err}
 }
 
 // certsDirNames returns the directory names in containerd's search order: host_port_ (for systems that forbid colons in

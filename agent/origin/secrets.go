@@ -35,20 +35,22 @@ func secretKey(host string, n int) string {
 // logged and skipped, since the image may be public.
 func (c *Client) Secrets(ctx context.Context, ref Reference) Secrets {
 	if u, err := url.Parse(ref.URL); err == nil && ref.URL != "" {
-		return fileSecrets(c.webHost(u))
+		h, _ := c.webHost(u)
+		return fileSecrets(h)
 	}
 	if ref.IsLocal() || ref.URL != "" {
 		return nil
 	}
-	up, err := c.upstream(ref)
-	if err != nil {
-		return nil // a blocked registry
+	// The agent may be able to read settings that the user cannot, so errors are left to whoever opens the repository.
+	route, _ := routeOf(ref)
+	if route.Blocked {
+		return nil
 	}
+	hosts, _ := c.hostsFor(ref, route)
 	secrets := Secrets{}
 	lookup := ctx
-	var hosts []hostConfig
-	for _, e := range slices.Backward(up.endpoints) {
-		hosts = append(hosts, e.cfg)
+	for _, h := range slices.Backward(hosts) {
+		e := &endpoint{c: c, host: h.base.Host, cfg: h}
 		var found []Credential
 		for len(found) < maxCredentials {
 			cred, _ := c.credential(lookup, e, e.repository(ref), found)

@@ -44,27 +44,45 @@ func (c *Client) warn(message string, cause error) {
 	}
 }
 
-const (
-	brokenSettings = "ignoring broken registry settings"
-	containersDir  = "/etc/containers"
-)
+const containersDir = "/etc/containers"
 
 // systemCertsDirs have the certificates of podman and docker, in a directory for each registry.
 var systemCertsDirs = []string{containersDir + "/certs.d", "/etc/docker/certs.d"}
 
 func loadRegistriesConf() (registriesconf.Config, error) {
-	return registriesconf.Load(registriesconf.Files(containersDir))
+	files, err := registriesconf.Files(containersDir)
+	if err != nil {
+		return registriesconf.Config{}, err
+	}
+	return registriesconf.Load(files)
+}
+
+// routeOf applies registries.conf to ref. With an error, the route leads to the registry alone.
+func routeOf(ref Reference) (registriesconf.Route, error) {
+	conf, err := loadRegistriesConf()
+	if err != nil {
+		err = &Error{Image: ref.String(), Message: clean(err.Error()), Next: "correct registries.conf, which may block or redirect registries", Err: ErrUsage, Cause: err}
+	}
+	return conf.Route(nameOf(ref)), err
+}
+
+func nameOf(ref Reference) registriesconf.Name {
+	return registriesconf.Name{Host: ref.Registry, Repository: ref.Repository, Tag: ref.Tag, Digest: string(ref.Digest)}
 }
 
 // upstream finds or builds the endpoints for ref. Changed settings apply to the next repository that is opened.
 func (c *Client) upstream(ref Reference) (*upstream, error) {
-	conf, err := loadRegistriesConf()
-	c.warn(brokenSettings, err)
-	route := conf.Route(registriesconf.Name{Host: ref.Registry, Repository: ref.Repository, Tag: ref.Tag, Digest: string(ref.Digest)})
+	route, err := routeOf(ref)
+	if err != nil {
+		return nil, err
+	}
 	if route.Blocked {
 		return nil, &Error{Image: ref.String(), Message: "blocked by " + route.File, Next: "use a registry that the site allows", Err: ErrUnauthorized}
 	}
-	hosts := c.hostsFor(ref, route)
+	hosts, err := c.hostsFor(ref, route)
+	if err != nil {
+		return nil, err
+	}
 	key := ref.Registry
 	for i, h := range hosts {
 		hosts[i] = c.permitted(h)
@@ -83,13 +101,14 @@ func (c *Client) upstream(ref Reference) (*upstream, error) {
 	return u, nil
 }
 
-// hostsFor merges both kinds of settings: the mirrors of hosts.toml, those of registries.conf, then the registry.
-func (c *Client) hostsFor(ref Reference, route registriesconf.Route) []hostConfig {
-	f := c.hostsFile(ref.Registry)
+// hostsFor merges both kinds of settings: the mirrors of hosts.toml, those of registries.conf, then the registry. With an error,
+// the result has the defaults in place of the files that cannot be read.
+func (c *Client) hostsFor(ref Reference, route registriesconf.Route) ([]hostConfig, error) {
+	f, err := c.hostsFile(ref.Registry)
 	hosts, server := f.hosts, f.server
 	for _, m := range route.Mirrors {
-		h := c.sourceHost(ref, m)
-		h.mirror = true
+		h, mirrorErr := c.sourceHost(ref, m)
+		h.mirror, err = true, cmp.Or(err, mirrorErr)
 		hosts = append(hosts, h)
 	}
 	hosts = slices.DeleteFunc(hosts, func(h hostConfig) bool { return slices.Contains(c.o.Except, h.base.Host) })
@@ -99,17 +118,19 @@ func (c *Client) hostsFor(ref Reference, route registriesconf.Route) []hostConfi
 	if p := route.Primary; p.Host != ref.Registry || p.Repository != ref.Repository || p.Tag != ref.Tag {
 		server = f.server
 		server.pull, server.resolve = false, false // relocation does not apply to pushes
-		return append(hosts, c.sourceHost(ref, p), server)
+		primary, primaryErr := c.sourceHost(ref, p)
+		return append(hosts, primary, server), cmp.Or(err, primaryErr)
 	}
 	if slices.ContainsFunc(hosts, func(h hostConfig) bool { return h.base == server.base && h.pull && h.resolve && h.push }) {
-		return hosts
+		return hosts, err
 	}
-	return append(hosts, server)
+	return append(hosts, server), err
 }
 
 // sourceHost is the configuration of a location in registries.conf.
-func (c *Client) sourceHost(ref Reference, s registriesconf.Source) hostConfig {
-	h := c.hostsFile(s.Host).server
+func (c *Client) sourceHost(ref Reference, s registriesconf.Source) (hostConfig, error) {
+	f, err := c.hostsFile(s.Host)
+	h := f.server
 	h.named, h.push, h.indirect = true, false, s.Host != ref.Registry
 	if s.Insecure {
 		h.skipVerify, h.eitherScheme = true, true
@@ -120,13 +141,12 @@ func (c *Client) sourceHost(ref Reference, s registriesconf.Source) hostConfig {
 	if s.Tag != ref.Tag {
 		h.tag = s.Tag
 	}
-	return h
+	return h, err
 }
 
 // hostsFile reads a registry's hosts.toml and certificate directories, and fills in the defaults.
-func (c *Client) hostsFile(registry string) hostsFile {
+func (c *Client) hostsFile(registry string) (hostsFile, error) {
 	f, _, err := c.certs.lookup(registry)
-	c.warn(brokenSettings, err)
 	api := registry
 	if api == dockerHub {
 		api = dockerHubAPI
@@ -158,7 +178,7 @@ func (c *Client) hostsFile(registry string) hostsFile {
 		complete(&f.hosts[i])
 		f.hosts[i].mirror = f.hosts[i].base.Host != f.server.base.Host // otherwise it holds the registry's own settings
 	}
-	return f
+	return f, err
 }
 
 // repository is the name of ref's repository at e.
@@ -166,9 +186,10 @@ func (e *endpoint) repository(ref Reference) string { return cmp.Or(e.cfg.reposi
 
 // HasOwnMirror reports whether a registries.conf that only the calling user reads has another source for an image.
 func HasOwnMirror(ref Reference) bool {
-	conf, _ := loadRegistriesConf() // opening the repository warns of a broken file
-	name := registriesconf.Name{Host: ref.Registry, Repository: ref.Repository, Tag: ref.Tag, Digest: string(ref.Digest)}
-	route := conf.Route(name)
-	isRedirected := len(route.Mirrors) > 0 || route.Primary.Name != name
+	route, err := routeOf(ref)
+	if err != nil {
+		return true // opening the repository reports the error
+	}
+	isRedirected := len(route.Mirrors) > 0 || route.Primary.Name != nameOf(ref)
 	return isRedirected && !strings.HasPrefix(route.File, containersDir+"/")
 }

@@ -1,9 +1,7 @@
 package main
 
 import (
-	"errors"
 	"fmt"
-	"io/fs"
 	"log/slog"
 	"slices"
 	"strings"
@@ -74,8 +72,7 @@ func (a *app) configure(cmd *cobra.Command) (err error) {
 	} else {
 		a.cfg, warnings, err = config.LoadTolerant(file, cmd.Flags())
 	}
-	hidesPolicy := func() bool { return errors.Is(err, fs.ErrPermission) || config.MayHavePolicy() }
-	if err != nil && cmd.Name() == "activate" && hidesPolicy() { // without the wrapper, the shell would run any image
+	if err != nil && cmd.Name() == "activate" && config.MayHavePolicy() { // without the wrapper, the shell would run any image
 		a.cfg, warnings, err = defaults(), []error{err}, nil
 	}
 	if err != nil {

@@ -16,20 +16,18 @@ func TestPolicyIsNotBlamedForAMissingImage(t *testing.T) {
 func TestPolicyOutlastsAnUnusableFile(t *testing.T) {
 	t.Parallel()
 	u, admin := newApptainerUser(t), newHost(t, 0)
-	admin.must("agent", "init", admin.dir+"/keys", "--hosts", "n1")
 	const script = `cd "$0"; mkdir etc; mount -t tmpfs etc etc; mkdir etc/up etc/work
 		mount -t overlay -o lowerdir=/etc,upperdir=etc/up,workdir=etc/work etc /etc; mount -t tmpfs -o mode=755 run /run
 		mkdir -p /etc/muster; file=/etc/muster/agent.yaml
 		start() { env -i -C / "$@" bash -c 'eval "$("$MUSTER" activate)"; apptainer exec /bin/true true' 2>&1 | tee -a /dev/stderr; }
+		refused() { start "$@" | grep "refused by the site's.*$file"; }
 		printf 'policy:\n  command: /bin/false\n' >$file
-		env -i "$1" agent --store-dir $PWD/store --cluster-keys $PWD/keys/hosts/n1 & shift
-		trap 'kill $!; wait' EXIT
-		timeout 60 sh -c 'until [ -S /run/muster/agent.sock -a -e /run/muster/agent.sock.policy ]; do sleep 0.1; done'
-		chmod 600 $file; start "$@" | grep "refused by the site's"
-		rm /run/muster/agent.sock.policy; start "$@" | grep "runs without muster"
-		chmod 644 $file; touch /run/muster/agent.sock.policy; sed -i s/command/comand/ $file; start "$@" | grep "refused by the site's"`
+		chmod 600 $file; refused "$@"; refused "$@" env MUSTER_APPTAINER=off
+		chmod 644 $file; sed -i s/command/comand/ $file; refused "$@"
+		printf 'cores: 1\n---\npolicy: {command: /bin/false}\n' >$file; refused "$@"
+		ln -sf /unmounted/agent.yaml $file; refused "$@"`
 	asUser := append(u.command().Env[len(os.Environ()):], "MUSTER_AGENT_SOCKET=", "setpriv", "--clear-groups", fmt.Sprint("--reuid=", u.user), fmt.Sprint("--regid=", u.user))
-	r := admin.program("unshare", append([]string{"--mount", "--net", "bash", "-ec", script, admin.dir, binary}, asUser...)...)
+	r := admin.program("unshare", append([]string{"--mount", "--net", "bash", "-ec", script, admin.dir}, asUser...)...)
 	if r.code != 0 {
 		t.Errorf("%+v", r)
 	}

@@ -11,6 +11,7 @@ import (
 	"path/filepath"
 	"syscall"
 
+	"github.com/pelletier/go-toml/v2"
 	"golang.org/x/text/encoding/unicode"
 	"golang.org/x/text/transform"
 )
@@ -19,12 +20,13 @@ import (
 const MaxSize = 16 << 20
 
 // Read returns the text of a file as UTF-8 with LF line endings and no byte order mark. A missing file and /dev/null
-// read as empty. Anything else that is not a regular file is an error, since reading it might block.
+// read as empty. A link to a missing file is an error, and so is anything else that is not a regular file, since reading it might block.
 func Read(path string) ([]byte, error) {
-	st, err := os.Stat(path)
+	_, err := os.Lstat(path)
 	if errors.Is(err, fs.ErrNotExist) || errors.Is(err, syscall.ENOTDIR) || path == os.DevNull {
 		return nil, nil
 	}
+	st, err := os.Stat(path)
 	if err != nil {
 		return nil, err
 	}
@@ -40,6 +42,18 @@ func Read(path string) ([]byte, error) {
 	}
 	b = bytes.ReplaceAll(b, []byte("\r\n"), []byte("\n"))
 	return bytes.ReplaceAll(b, []byte("\r"), []byte("\n")), nil
+}
+
+// Explain adds a file's name to the error of reading or parsing it, and the line of a TOML error.
+func Explain(file string, err error) error {
+	if failed, ok := errors.AsType[*fs.PathError](err); ok {
+		return fmt.Errorf("%s: %w", failed.Path, failed.Err)
+	}
+	if syntax, ok := errors.AsType[*toml.DecodeError](err); ok {
+		line, _ := syntax.Position()
+		return fmt.Errorf("%s: line %d: %w", file, line, err)
+	}
+	return fmt.Errorf("%s: %w", file, err)
 }
 
 // Home returns a path below the user's home directory, or "" if the user has none.

@@ -40,44 +40,55 @@ type mirror struct {
 	PullFrom string `toml:"pull-from-mirror"`
 }
 
-// Files lists the calling user's configuration files in load order. systemDir is normally /etc/containers.
-func Files(systemDir string) []string {
+// Files lists the calling user's configuration files in load order. systemDir is normally /etc/containers. It is an error if a variable
+// names a missing file, or if a directory of drop-ins cannot be listed.
+func Files(systemDir string) ([]string, error) {
 	system, user := filepath.Join(systemDir, "registries.conf"), conffile.Home(".config/containers/registries.conf")
 	main, parents := system, []string{system, user}
 	if named := cmp.Or(os.Getenv("CONTAINERS_REGISTRIES_CONF"), os.Getenv("REGISTRIES_CONFIG_PATH")); named != "" {
 		main = named
-	} else if _, err := os.Stat(user); err == nil {
+		if _, err := os.Stat(named); err != nil {
+			return nil, err
+		}
+	} else if exists(user) {
 		main, parents = user, []string{user}
 	}
 	files := []string{main}
 	for _, parent := range parents {
-		if parent == "" {
+		if parent == "" || !exists(parent+".d") {
 			continue
 		}
-		entries, _ := os.ReadDir(parent + ".d") // optional
+		entries, err := os.ReadDir(parent + ".d")
+		if err != nil {
+			return nil, err
+		}
 		for _, e := range entries {
 			if !e.IsDir() && strings.HasSuffix(e.Name(), ".conf") {
 				files = append(files, filepath.Join(parent+".d", e.Name()))
 			}
 		}
 	}
-	return files
+	return files, nil
 }
 
-// Load merges files. A broken file is skipped and reported in the error; the Config is usable regardless.
+func exists(path string) bool {
+	_, err := os.Lstat(path)
+	return err == nil
+}
+
+// Load merges files. It fails if one cannot be read whole, because that one may block or redirect a registry.
 func Load(files []string) (Config, error) {
 	c := Config{rules: map[string]rule{}}
-	var errs []error
 	for _, file := range files {
 		b, err := conffile.Read(file)
 		if err == nil {
 			err = c.merge(file, b)
 		}
 		if err != nil {
-			errs = append(errs, fmt.Errorf("%s: %w", file, err))
+			return Config{}, conffile.Explain(file, err)
 		}
 	}
-	return c, errors.Join(errs...)
+	return c, nil
 }
 
 func (c *Config) merge(file string, text []byte) error {

@@ -81,15 +81,23 @@ func TestDropIns(t *testing.T) {
 	write(t, system+"/registries.conf.d/ignored.txt", "[[registry]]\nlocation = 'b.example'")
 	broken := write(t, system+"/registries.conf.d/1.conf", "[[registry]]\nlocation = 'https://b.example'")
 	dropIn := write(t, home+"/.config/containers/registries.conf.d/0.conf", "[[registry]]\nlocation = 'a.example'")
-	c, err := Load(Files(system))
-	if err == nil || !strings.Contains(err.Error(), broken) {
+	files, err := Files(system)
+	if err != nil {
+		t.Fatal(err)
+	}
+	if _, err := Load(files); err == nil || !strings.Contains(err.Error(), broken) {
 		t.Errorf("error %v does not name %s", err, broken)
+	}
+	write(t, broken, "")
+	c, err := Load(files)
+	if err != nil {
+		t.Fatal(err)
 	}
 	if c.Route(Name{Host: "a.example", Repository: "app"}).Blocked || !c.Route(Name{Host: "b.example", Repository: "app"}).Blocked {
 		t.Errorf("merged to %+v", c)
 	}
 	own := write(t, home+"/.config/containers/registries.conf", "")
-	if got := Files(system); !slices.Equal(got, []string{own, dropIn}) {
+	if got, _ := Files(system); !slices.Equal(got, []string{own, dropIn}) {
 		t.Errorf("with the user's own file: %q", got)
 	}
 }

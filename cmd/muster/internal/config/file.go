@@ -17,7 +17,7 @@ import (
 // parseFile returns the settings of a configuration file by key. A value is a string or a []string, exactly as it was
 // written: YAML's own types would turn the node name 007 into 7, and the user ID 0100 into 64.
 func parseFile(text []byte, tolerate tolerance) (map[string]any, error) {
-	root, err := onlyDocument(text, tolerate)
+	root, err := onlyDocument(text)
 	if err != nil {
 		return nil, err
 	}
@@ -47,26 +47,24 @@ func withHint(err error, text []byte) error {
 
 // CheckYAML returns an error unless text is a single YAML document. Viper ignores whatever follows the first.
 func CheckYAML(text []byte) error {
-	_, err := onlyDocument(text, func(err error) error { return err })
+	_, err := onlyDocument(text)
 	return err
 }
 
 // onlyDocument parses text, in which nothing but empty documents may follow the first.
-func onlyDocument(text []byte, tolerate tolerance) (*yaml.Node, error) {
+func onlyDocument(text []byte) (*yaml.Node, error) {
 	var root *yaml.Node
 	for decoder := yaml.NewDecoder(bytes.NewReader(text)); ; {
 		var doc yaml.Node
 		switch err := decoder.Decode(&doc); {
 		case errors.Is(err, io.EOF):
 			return root, nil
-		case err != nil && root == nil:
-			return nil, withHint(err, text)
 		case err != nil:
-			return root, tolerate(withHint(err, text))
+			return nil, withHint(err, text)
 		case root == nil:
 			root = doc.Content[0]
 		case !isNull(doc.Content[0]):
-			return root, tolerate(fmt.Errorf("line %d: a second YAML document begins; remove the --- and merge its keys into the first", doc.Line))
+			return nil, fmt.Errorf("line %d: a second YAML document begins; remove the --- and merge its keys into the first", doc.Line)
 		}
 	}
 }
@@ -107,13 +105,11 @@ func (p *fileParser) section(prefix string, n *yaml.Node) error {
 		return err
 	}
 	if i := slices.IndexFunc(n.Content, isNull); i >= 0 && i%2 == 0 { // decoding skips it
-		if err := p.tolerate(fmt.Errorf("line %d: a value has no key", n.Content[i].Line)); err != nil {
-			return err
-		}
+		return fmt.Errorf("line %d: a value has no key", n.Content[i].Line)
 	}
 	for _, name := range inFileOrder(children) {
 		child := children[name]
-		if err := p.entry(prefix+strings.ToLower(name), &child, prefix == ""); err != nil {
+		if err := p.entry(prefix+strings.ToLower(name), &child); err != nil {
 			return err
 		}
 	}
@@ -129,8 +125,8 @@ func inFileOrder(children map[string]yaml.Node) (names []string) {
 	return names
 }
 
-// entry reads one key. Of two for the same setting, the one at the top level wins, or else the first.
-func (p *fileParser) entry(key string, n *yaml.Node, topLevel bool) error {
+// entry reads one key.
+func (p *fileParser) entry(key string, n *yaml.Node) error {
 	if slices.ContainsFunc(p.known, func(s Setting) bool { return strings.HasPrefix(s.Key, key+".") }) {
 		return p.section(key+".", n)
 	}
@@ -142,10 +138,7 @@ func (p *fileParser) entry(key string, n *yaml.Node, topLevel bool) error {
 		return p.unknown(key, n)
 	}
 	if first, ok := p.lines[key]; ok {
-		err := p.tolerate(fmt.Errorf("line %d: %s is already set in line %d; remove one of them", n.Line, key, first))
-		if err != nil || !topLevel {
-			return err
-		}
+		return fmt.Errorf("line %d: %s is already set in line %d; remove one of them", n.Line, key, first)
 	}
 	p.lines[key] = n.Line
 	named := func(err error) error { return fmt.Errorf("line %d: %s: %w", n.Line, key, err) }

@@ -27,16 +27,28 @@ func LoadTolerant(file string, flags *pflag.FlagSet) (c Config, warnings []error
 	return c, warnings, err
 }
 
-func load(file string, flags *pflag.FlagSet, tolerate tolerance) (Config, error) {
+// readFile returns the settings of a file (empty: DefaultFile, if there is one).
+func readFile(file string, tolerate tolerance) (map[string]any, error) {
 	path := cmp.Or(file, DefaultFile)
+	if _, err := os.Lstat(path); file == "" && errors.Is(err, fs.ErrNotExist) {
+		return map[string]any{}, nil
+	}
 	text, err := input.ReadText(path)
-	if err != nil && (file != "" || !errors.Is(err, fs.ErrNotExist)) {
-		return Default(), fmt.Errorf("configuration: %w", err)
+	if err != nil {
+		return nil, fmt.Errorf("configuration: %w", err)
 	}
 	inFile := func(err error) error { return fmt.Errorf("configuration %s: %w", path, err) }
 	values, err := parseFile(text, tolerate.within(inFile))
 	if err != nil {
-		return Default(), inFile(err)
+		return nil, inFile(err)
+	}
+	return values, nil
+}
+
+func load(file string, flags *pflag.FlagSet, tolerate tolerance) (Config, error) {
+	values, err := readFile(file, tolerate)
+	if err != nil {
+		return Default(), err
 	}
 	c, err := apply(values, file == "", flags, tolerate)
 	if err != nil {

@@ -58,9 +58,6 @@ func Publish(c Config, file string) (Snapshot, error) {
 	if err := replaceFile(path, text, mode); err != nil {
 		return Snapshot{}, err
 	}
-	if SameFile(file, DefaultFile) {
-		publishPolicy()
-	}
 	return Snapshot{Path: path, Text: text, IsPrivate: mode&0o004 == 0}, nil
 }
 

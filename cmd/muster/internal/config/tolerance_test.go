@@ -4,6 +4,7 @@ import (
 	"path/filepath"
 	"reflect"
 	"slices"
+	"strings"
 	"testing"
 )
 
@@ -14,10 +15,6 @@ func TestMistakesWithoutEffectAreWarnings(t *testing.T) {
 		text, key string
 		want      any
 	}{
-		{"cores: 1\n---\ncores: 2\n", "cores", 1},
-		{"cores: 1\n---\na: [\n", "cores", 1},
-		{"hooks: {retries: 1}\nhooks.retries: 2\n", "hooks.retries", 2},
-		{"hooks.retries: 2\nhooks: {retries: 1}\n", "hooks.retries", 2},
 		{"stor: {}\ncores: 0x10\n", "cores", 16},
 		{"store: {dir: !env /cache}\n", "store.dir", "/cache"},
 		{"store: {dir: /scratch/$USER}\n", "store.dir", "/scratch/$USER"},
@@ -63,6 +60,27 @@ func TestOtherMistakesAreStillRefused(t *testing.T) {
 	for _, text := range []string{"stor: {quota: 1G}\n", "cores: many\n", "\t[\n", "entry: {binds: [sw]}\n", "origin: {proxy: 'a b'}\n"} {
 		if _, _, err := LoadTolerant(writeFile(t, filepath.Join(t.TempDir(), "agent.yaml"), text), nil); err == nil {
 			t.Errorf("%q is accepted", text)
+		}
+	}
+}
+
+// The part of a file that is not read could hold a protection.
+func TestFileThatCannotBeReadWholeIsRefused(t *testing.T) {
+	for text, want := range map[string]string{
+		"cores: 1\n---\npolicy: {command: /bin/false}\n":      "line 2: a second YAML document",
+		"cores: 1\n---\npolicy: [\n":                          "yaml: line",
+		"policy: {command: /bin/false}\npolicy.command: ''\n": "already set in line 1",
+		"policy.command: ''\npolicy: {command: /bin/false}\n": "already set in line 1",
+		"cores: 1\n~: {policy: {command: /bin/false}}\n":      "line 2: a value has no key",
+	} {
+		dir := t.TempDir()
+		file, flags := writeFile(t, filepath.Join(dir, "agent.yaml"), text), flagSet(t, "--agent-socket="+dir+"/socket")
+		_, _, inCommand := LoadTolerant(file, flags)
+		_, _, inHook := LoadEffective(file, flags)
+		for _, err := range []error{inCommand, inHook} {
+			if err == nil || !strings.Contains(err.Error(), want) {
+				t.Errorf("%q: got %v, want %q", text, err, want)
+			}
 		}
 	}
 }

@@ -5,7 +5,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"io/fs"
 	"os"
 	"path/filepath"
 	"slices"
@@ -84,9 +83,6 @@ func (c *call) approveUnchanged(ctx context.Context, args []string) ([]string, e
 	switch {
 	case err != nil && config.MayHavePolicy():
 		return nil, cannotAsk(ctx, "the image", err)
-	case errors.Is(err, fs.ErrPermission) && mayUseImage && os.Getenv(SwitchVariable) != "off":
-		warnOnce(fmt.Sprintf("%s runs without muster or any policy of the site's (%v); ask an administrator to make the file readable", c.name, err))
-		return args, nil
 	case c.opener.Config.Policy.Command == "":
 		return args, nil
 	case parseErr != nil && mayUseImage:
