@@ -2,6 +2,7 @@ package lazyfs
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -26,7 +27,7 @@ const Subtype = "muster"
 // MountOptions configure a mount. Every mount, privileged or not, is read-only, nosuid and nodev, and the kernel checks
 // permissions (default_permissions).
 type MountOptions struct {
-	// Name is shown as "muster#Name" in the first column of /proc/mounts; usually the image's reference.
+	// Name is shown as "muster#Name" in the first column of /proc/mounts, which all users can read. The default is "image".
 	Name string
 	// AllowOther gives other users access to the mount, as root's mounts need. fusermount3 allows it for unprivileged
 	// users only with user_allow_other in /etc/fuse.conf.
@@ -74,7 +75,7 @@ func (o MountOptions) source() string {
 			return '_'
 		}
 		return r
-	}, o.Name)
+	}, cmp.Or(o.Name, "image"))
 	return "muster#" + clean
 }
 

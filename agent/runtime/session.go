@@ -37,7 +37,7 @@ func (e *CommandError) Error() string { return e.Text }
 
 // Options are what is known before the image is.
 type Options struct {
-	Name         string // of the image, for /proc/mounts
+	Name         string // of the image
 	Binds        []Bind
 	ReadOnly     bool  // the root cannot be written
 	WritableSize int64 // bytes of memory for what the command writes; 0 is half of the memory

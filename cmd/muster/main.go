@@ -32,7 +32,7 @@ func main() {
 	wrapper.Main(version)
 	// The process inside a run's namespaces is this same program; it never comes back from here.
 	runtime.Inside(func(ctx context.Context, dir string, o runtime.Options) (*os.File, error) {
-		m := mountOptions(o.Name, o.Context)
+		m := mountOptions(o.Context)
 		m.AllowOther = true // everybody in the namespace, and nobody else is
 		dev, err := lazyfs.Mount(ctx, dir, m)
 		if err != nil {

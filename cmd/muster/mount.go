@@ -12,7 +12,6 @@ import (
 	"path/filepath"
 	"runtime/debug"
 	"slices"
-	"strings"
 	"sync"
 	"text/tabwriter"
 	"time"
@@ -136,8 +135,8 @@ func (a *app) mount(ctx context.Context, ref, dir string, f imageFlags, o mountF
 	mountPoint := hostpath.Real(dir)
 	turn := st.BeginTask(ctx, "mount on "+node+":"+mountPoint, func(int64) {})
 	defer turn.End()
-	if c, err := lazyfs.Mounted(mountPoint); err == nil {
-		return m, usagef("%s is mounted on %s already; unmount it with 'muster umount'", strings.TrimPrefix(c.Source, "muster#"), dir)
+	if _, err := lazyfs.Mounted(mountPoint); err == nil {
+		return m, usagef("an image is mounted on %s already; unmount it with 'muster umount'", dir)
 	}
 	log, err := mountLog(cfg.Store.Dir)
 	if err != nil {
@@ -349,7 +348,7 @@ func buildMount(ctx context.Context, r mountd.Request) (*mountd.Source, error) {
 	}
 	// Opening took more memory than serving does; what it left goes back before the mount idles for days.
 	debug.FreeOSMemory()
-	options := mountOptions(q.Image, q.SELinux)
+	options := mountOptions(q.SELinux)
 	if q.Squashfs && exposesDirectory(img.Image) {
 		options.AllowOther = false
 	}

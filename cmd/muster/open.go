@@ -59,7 +59,7 @@ func (a *app) openImage(ctx context.Context, l *launch.Launch, ref string, f ima
 	})
 }
 
-// mountOptions are those of every mount that muster makes.
-func mountOptions(name, selinux string) lazyfs.MountOptions {
-	return lazyfs.MountOptions{Name: name, Context: selinux, AllowOther: os.Geteuid() == 0}
+// mountOptions are those of every mount that muster makes. They have no name, because all users can read the mount table.
+func mountOptions(selinux string) lazyfs.MountOptions {
+	return lazyfs.MountOptions{Context: selinux, AllowOther: os.Geteuid() == 0}
 }

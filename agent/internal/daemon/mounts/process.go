@@ -98,7 +98,7 @@ func Build(ctx context.Context, r mountd.Request) (*mountd.Source, error) {
 	config := img.ServerConfig(image.ServerOptions{Metrics: true, AlwaysXattrs: !q.RuntimeFiles}) // containerd's mounts need the latter
 	return &mountd.Source{
 		Config: config, Table: img.TableFile(), State: []byte("{}"),
-		Mount: lazyfs.MountOptions{Name: q.Image, Context: q.SELinux, AllowOther: os.Geteuid() == 0},
+		Mount: lazyfs.MountOptions{Context: q.SELinux, AllowOther: os.Geteuid() == 0},
 		Close: func() error { defer release(); return img.Close() },
 		Serving: func(ctx context.Context, s *lazyfs.Server) {
 			var wg sync.WaitGroup
