@@ -76,8 +76,9 @@ apptainer:
 policy:
   # Absolute path of a program that decides whether an image may run (docs/admin/security.md). Empty: all may.
   command: ""
-  # Users may run 'muster stage' for other nodes only if they have a running job there.
-  job-nodes-only: false
+  # Users may run 'muster stage' for other nodes only if they have a running Slurm or Flux job there. This does not
+  # limit root, agent.admins or a job's own tasks.
+  job-nodes-only: true
 
 log:
   # debug, info, warn or error

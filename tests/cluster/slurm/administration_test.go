@@ -14,7 +14,6 @@ func TestAdministration(t *testing.T) {
 	a := newAdmin(t, slurm.Options{Conf: "SuspendProgram=/bin/true\nResumeProgram=/bin/true\nSuspendTime=3600\n"})
 	h1, h2 := a.Nodes[0], a.Nodes[1]
 	a.makeInstall()
-	a.sh("echo 'policy: {job-nodes-only: true}' >>/etc/muster/agent.yaml", a.Hosts...)
 	a.reconfigure(a.controller)
 	a.sh(a.node, h1, h2)
 

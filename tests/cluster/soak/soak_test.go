@@ -143,7 +143,10 @@ func newSite(t *testing.T) *site {
 }
 
 func (s *site) agentOptions(binary int) lab.StartOptions {
-	return lab.StartOptions{Binary: s.binaries[binary], Set: map[string]string{"store.quota": quota, "agent.spare": "20s", "agent.drain": "1s"}}
+	return lab.StartOptions{Binary: s.binaries[binary], Set: map[string]string{
+		"store.quota": quota, "agent.spare": "20s", "agent.drain": "1s",
+		"policy.job-nodes-only": "false", // its users stage images without a scheduler
+	}}
 }
 
 func TestSoak(t *testing.T) {

@@ -158,6 +158,7 @@ func Default() Config {
 	c.Hooks.PyxisDefaults = []string{"container-writable", "container-mount-home"}
 	c.Entry.Profiles = []string{"accounts", "cvmfs", "hugepages", "infiniband", "kfd", "munge", "nvidia", "pmix", "shm"}
 	c.Entry.CDIDirs = []string{"/etc/cdi", "/var/run/cdi"}
+	c.Policy.JobNodesOnly = true
 	c.Network.Port = 7464
 	c.Network.GossipPort = 7946
 	c.Cluster.Keys = "/etc/muster/keys"

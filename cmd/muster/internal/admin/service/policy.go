@@ -56,7 +56,7 @@ func (d *Daemon) mayStageOn(ctx context.Context, uid uint32, nodes []string) err
 	}
 	own, err := d.o.JobNodes(ctx, uid)
 	if err != nil {
-		return fmt.Errorf("policy.job-nodes-only is set, and the scheduler did not list your jobs: %w", err)
+		return fmt.Errorf("policy.job-nodes-only is set, and the scheduler did not list your jobs (%w); ask an administrator to stage the image", err)
 	}
 	others := slices.DeleteFunc(slices.Clone(nodes), func(node string) bool { return own[node] })
 	if len(others) > 0 {
