@@ -15,7 +15,7 @@ export GOFLAGS += -trimpath
 PLUGIN  := build
 SPANK   := jobhooks/slurm/spank
 
-.PHONY: build image manifest plugin plugin-flux demo test test-full test-changed setup setup-short setup-routes setup-full test-images releases test-binaries lint lint-go lint-shell unit e2e e2e-long e2e-kubernetes e2e-kernels soak race fuzz bench bench-start bench-read bench-mount bench-ztoc bench-inflate bench-swarm bench-containerd bench-jobs bench-kubernetes bench-site bench-apptainer bench-model bench-estimate bench-loop sim sim-trees clean
+.PHONY: build image manifest plugin plugin-flux demo test test-full test-changed setup setup-short setup-routes setup-full test-images previous-release test-binaries lint lint-go lint-shell unit e2e e2e-long e2e-kubernetes e2e-kernels soak race fuzz bench bench-start bench-read bench-mount bench-ztoc bench-inflate bench-swarm bench-containerd bench-jobs bench-kubernetes bench-site bench-apptainer bench-model bench-estimate bench-loop sim sim-trees clean
 
 build:
 	$(GO) build -trimpath -ldflags "-s -w -X main.version=$(VERSION)" -o $(BIN) ./cmd/muster
@@ -54,8 +54,8 @@ setup:
 test-images: setup
 	$(GO) run ./tests/images/cmd/images test
 
-releases:
-	$(GO) run ./tests/internal/release/cmd/releases
+previous-release:
+	$(GO) run ./tests/internal/release/cmd/release
 
 # What the short tier's real tests need. They are left out on a machine that lacks something that cannot be installed.
 MISSING = $(shell tests/missing)
@@ -70,7 +70,7 @@ setup-routes:
 # Tests get no proxy settings, so whatever they need is downloaded here. Installing uses at most one core, so Go compiles meanwhile.
 setup-full:
 	@command -v micromamba >/dev/null || { echo "the full tier needs micromamba on PATH, for programs from conda-forge"; exit 1; }
-	$(MAKE) --no-print-directory -j2 test-images releases
+	$(MAKE) --no-print-directory -j2 test-images previous-release
 
 GATE := $(GO) run ./tests/gate
 
@@ -107,7 +107,7 @@ e2e-long: setup-full
 		./cmd/muster/internal/open/jobswarm
 
 # A real control plane, Helm and three kubelets, in namespaces on this machine. Needs micromamba.
-e2e-kubernetes: releases
+e2e-kubernetes: previous-release
 	tests/setup kubernetes
 	tests/setup-tools kubernetes prometheus
 	$(GO) run ./tests/images/cmd/images gzip

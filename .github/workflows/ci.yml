@@ -36,7 +36,7 @@ jobs:
       - &checkout
         uses: actions/checkout@v4
         with:
-          fetch-depth: 0 # the compatibility tests build the releases
+          fetch-depth: 0 # the compatibility tests build the previous release
       - uses: ./.github/actions/prepare
         with:
           cache: ${{ matrix.target }}

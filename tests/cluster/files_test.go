@@ -160,14 +160,14 @@ func TestSIFOnFourNodes(t *testing.T) {
 	}
 }
 
-// Older agents verify every layer, so they must not follow a plan that names a file by its identity.
+// Agents of both versions read an image file alike, whichever resolves it.
 func TestReleaseAsPeerForAnImageFile(t *testing.T) {
 	c, root := newCluster(t, 2, 0), t.TempDir()
 	data, _ := io.ReadAll(payload(1 << 20))
 	if err := os.WriteFile(root+"/data", data, 0o644); err != nil {
 		t.Fatal(err)
 	}
-	c.start(lab.StartOptions{Binary: release.Second.Binary(t)}, c.Hosts[0])
+	c.start(lab.StartOptions{Binary: release.Binary(t)}, c.Hosts[0])
 	c.start(lab.StartOptions{}, c.Hosts[1])
 	for _, resolver := range c.Hosts {
 		var file image
@@ -267,10 +267,10 @@ func TestSquashfsIsEvictedAndReplaced(t *testing.T) {
 	check(revised, file.size/2)
 }
 
-// Release 0.1.0 packs small files in another order, and cannot decode a listing with sparse files.
+// Agents of both versions give a directory the same digest and content, also with a sparse file, whichever resolves it.
 func TestReleaseAsPeerForADirectory(t *testing.T) {
 	c := newCluster(t, 2, 0)
-	c.start(lab.StartOptions{Binary: release.V010.Binary(t)}, c.Hosts[0])
+	c.start(lab.StartOptions{Binary: release.Binary(t)}, c.Hosts[0])
 	c.start(lab.StartOptions{}, c.Hosts[1])
 	top, err := os.MkdirTemp("", "muster-directory-")
 	if err := errors.Join(err, os.Chmod(top, 0o755)); err != nil {

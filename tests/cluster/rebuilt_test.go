@@ -245,13 +245,11 @@ func (c *cluster) pushBuild(name string, s *images.Series) image {
 	return i
 }
 
-// An older agent reads an index with file digests, and a job with one still shares one pull. Without it, the same nodes
-// reuse files, and say so.
-func TestReleaseInJobWithRebuiltImage(t *testing.T) { withEachRelease(t, releaseInJobWithRebuiltImage) }
-
-func releaseInJobWithRebuiltImage(t *testing.T, rel release.Release) {
+// A job reuses the files of an image's earlier version, with and without an agent of the release among its nodes, and says so.
+func TestReleaseInJobWithRebuiltImage(t *testing.T) {
+	t.Parallel()
 	c := newCluster(t, 3, 0)
-	c.start(lab.StartOptions{Binary: rel.Binary(t)}, c.Hosts[0])
+	c.start(lab.StartOptions{Binary: release.Binary(t)}, c.Hosts[0])
 	current := c.Hosts[1:]
 	c.start(lab.StartOptions{}, current...)
 	series := images.NewSeries(1, 8<<20)
@@ -267,7 +265,7 @@ func releaseInJobWithRebuiltImage(t *testing.T, rel release.Release) {
 	}
 	for _, job := range []string{"a", "b", "c"} { // the name decides which node resolves
 		limit := 1.1
-		if job != "a" && !rel.Before(release.V010) { // it reuses files too
+		if job != "a" {
 			limit = 0.2
 		}
 		c.atMost(stage(job, c.Hosts), limit)

@@ -10,13 +10,6 @@ import (
 	"github.com/muster-hpc/muster/tests/internal/release"
 )
 
-// withEachRelease runs beside the other release tests, after the tests that measure time. Each has a lab of its own, and
-// mostly waits.
-func withEachRelease(t *testing.T, test func(*testing.T, release.Release)) {
-	t.Parallel()
-	release.Each(t, test)
-}
-
 // restart replaces a node's agent, as a package upgrade or rollback does.
 func (c *cluster) restart(h *lab.Host, o lab.StartOptions) {
 	c.t.Helper()
@@ -27,11 +20,10 @@ func (c *cluster) restart(h *lab.Host, o lab.StartOptions) {
 }
 
 // Agents of both versions share one pull, whichever is asked. The job name decides which one resolves the image.
-func TestReleaseAsPeer(t *testing.T) { withEachRelease(t, releaseAsPeer) }
-
-func releaseAsPeer(t *testing.T, rel release.Release) {
+func TestReleaseAsPeer(t *testing.T) {
+	t.Parallel()
 	c := newCluster(t, 4, 0)
-	c.start(lab.StartOptions{Binary: rel.Binary(t)}, c.Hosts[:2]...)
+	c.start(lab.StartOptions{Binary: release.Binary(t)}, c.Hosts[:2]...)
 	c.start(lab.StartOptions{}, c.Hosts[2:]...)
 	for n, at := range c.Hosts {
 		name := fmt.Sprint("mixed", n)
@@ -47,22 +39,15 @@ func releaseAsPeer(t *testing.T, rel release.Release) {
 	}
 	c.meet()
 	old, current := c.Hosts[0], c.Hosts[2]
-	if rel.Before(release.V010) { // it cannot run doctor's checks
-		c.doctorSays(current, "network", "ok the agent listens on "+current.Addr()+"; it reached 3 of 3 peers, 1 called back, and 3")
-		c.doctorSays(old, "network", "note the agent (muster ")
-		c.doctorSays(old, "registry", "warn the agent (muster ", c.Ref("mixed0"))
-	} else {
-		for _, h := range []*lab.Host{old, current} {
-			c.doctorSays(h, "network", "ok the agent listens on "+h.Addr()+"; it reached 3 of 3 peers, 3 called back, and 3")
-		}
+	for _, h := range []*lab.Host{old, current} {
+		c.doctorSays(h, "network", "ok the agent listens on "+h.Addr()+"; it reached 3 of 3 peers, 3 called back, and 3")
 	}
 }
 
 // The cache, indexes and history that one version wrote serve the other.
-func TestReleaseStateOpens(t *testing.T) { withEachRelease(t, releaseStateOpens) }
-
-func releaseStateOpens(t *testing.T, rel release.Release) {
-	old, current := lab.StartOptions{Binary: rel.Binary(t)}, lab.StartOptions{}
+func TestReleaseStateOpens(t *testing.T) {
+	t.Parallel()
+	old, current := lab.StartOptions{Binary: release.Binary(t)}, lab.StartOptions{}
 	for name, versions := range map[string][2]lab.StartOptions{"upgrade": {old, current}, "rollback": {current, old}} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -98,16 +83,15 @@ func releaseStateOpens(t *testing.T, rel release.Release) {
 }
 
 // A mount of the release keeps working when this agent takes over while most of the image is still missing.
-func TestReleaseReplacedUnderJob(t *testing.T) { withEachRelease(t, releaseReplacedUnderJob) }
-
-func releaseReplacedUnderJob(t *testing.T, rel release.Release) {
+func TestReleaseReplacedUnderJob(t *testing.T) {
+	t.Parallel()
 	c := newCluster(t, 2, 0)
 	i, sum := c.made("running", 48)
 	c.index("running")
 	if err := c.OriginRate(8); err != nil {
 		t.Fatal(err)
 	}
-	c.start(lab.StartOptions{Binary: rel.Binary(t), Set: map[string]string{"agent.drain": "100ms"}})
+	c.start(lab.StartOptions{Binary: release.Binary(t), Set: map[string]string{"agent.drain": "100ms"}})
 	r := c.stage(c.Hosts[0], 0, i, "--hosts", c.Names(), "--ready", "mounted", "--job", "running")
 	reader := c.read(c.Hosts[1], mountOf(t, r, c.Hosts[1]))
 	for _, h := range c.Hosts {

@@ -71,12 +71,7 @@ func fields(path string, v any) []string {
 
 func TestCommandLine(t *testing.T) {
 	current := currentBinary(t)
-	commands := surface(t, current)
-	release.Each(t, func(t *testing.T, r release.Release) { compareCommandLines(t, r, current, commands) })
-}
-
-func compareCommandLines(t *testing.T, r release.Release, current string, currentCommands []string) {
-	old := r.Binary(t)
+	old := release.Binary(t)
 	// kept checks that everything listed for the release is also listed for this tree.
 	kept := func(name string, atLeast int, list func(t *testing.T, binary string) []string) {
 		t.Run(name, func(t *testing.T) {
@@ -105,17 +100,12 @@ func compareCommandLines(t *testing.T, r release.Release, current string, curren
 			return fields("", v)
 		}
 	}
-	source := r.Source(t)
+	source := release.Source(t)
 	model := filepath.Join(t.TempDir(), "model.json")
 	events, _ := filepath.Glob(source + "/costmodel/*/pull_events.csv")
 	output(t, old, slices.Concat([]string{"estimate", "fit", "-o", model}, events)...)
 
-	kept("commands and flags", 300, func(t *testing.T, binary string) []string {
-		if binary == current {
-			return currentCommands
-		}
-		return surface(t, binary)
-	})
+	kept("commands and flags", 300, func(t *testing.T, binary string) []string { return surface(t, binary) })
 	kept("settings", 100, topic("config", setting))
 	kept("exit codes", 13, topic("exit-codes", exitCode))
 	kept("version JSON", 3, jsonOf("version"))

@@ -1,3 +1,5 @@
+// Package compat compares this tree's command line, and what its commands do, with those of the previous release. The tests
+// that need running agents of both versions are the TestRelease tests of tests/cluster.
 package compat
 
 import (
@@ -25,11 +27,11 @@ func TestMain(m *testing.M) {
 
 var build = sync.OnceValue(func() error { return program.Install(filepath.Join(shared, "muster")) })
 
-// currentBinary returns this tree's muster, for a test that compares it with the releases.
+// currentBinary returns this tree's muster, for a test that compares it with the release.
 func currentBinary(t *testing.T) string {
 	t.Helper()
 	if testing.Short() {
-		t.Skip("builds earlier releases from git history")
+		t.Skip("builds the previous release from git history")
 	}
 	if err := build(); err != nil {
 		t.Fatal(err)

@@ -8,13 +8,11 @@ import (
 	"github.com/muster-hpc/muster/tests/internal/release"
 )
 
-// A script is shell lines that users of a release may have written. A line that ends in "# fails" must do so under the
+// A script is shell lines that users of the release may have written. A line that ends in "# fails" must do so under the
 // release, and all others must succeed, so that no line passes by being wrong under both binaries. With "# varies", the
 // JSON's values depend on the version, and only their types are compared.
 type script struct {
 	name       string
-	since      release.Release // the first that can run it
-	notOn      release.Release // one that broke it
 	needsMount bool
 	lines      string
 }
@@ -69,14 +67,14 @@ var scripts = []script{
 		printf 'store: {quota: 1GiB}\norigin: {patience: 90s, connections: 16}\nIndex: {use: false}\n' >a.yaml; muster --config a.yaml cache ls --json
 		MUSTER_STORE_QUOTA=2GB muster cache ls --json
 		muster --store-dir relative cache ls >/dev/null; ls -d relative`},
-	{name: "settings without effect", notOn: release.V010, lines: `
+	{name: "settings without effect", lines: `
 		echo 'agent: {registries: [host.org/team/*], metrics: 9464}' >a.yaml; muster --config a.yaml cache ls --json
 		echo 'entry: {binds: ["/scratch*"], env: ["A = 1"]}' >a.yaml; muster --config a.yaml cache ls --json
 		printf 'cores: 1\n---\ncores: 2\n' >a.yaml; muster --config a.yaml cache ls --json
 		MUSTER_ORIGIN_PLAIN_HTTP=http://reg:5000 muster index list $APP --json`},
 	{name: "mount", needsMount: true, lines: `
 		mkdir m; muster mount $APP m --json
-		find m -printf '%p %y %m %U %G %l\n' | grep -Ev '^m/(.singularity.d|ch)' | sort
+		find m -printf '%p %y %m %U %G %l\n' | sort
 		cat m/data/* | sha256sum
 		touch m/new # fails
 		muster mount $APP m # fails
@@ -85,9 +83,9 @@ var scripts = []script{
 		muster mount oci:$LAYOUT m && cat m/data/changed && umount m
 		muster mount $V1 m --require-lazy # fails
 		muster mount $APP missing/m; muster umount missing/m 2>/dev/null; true`},
-	{name: "squashfs", needsMount: true, since: release.Second, lines: `
+	{name: "squashfs", needsMount: true, lines: `
 		mkdir m; muster mount $APP m --raw >/dev/null; find m | sort; muster umount m
-		muster mount $APP m --squashfs >/dev/null; ls m; unsquashfs -l m/image.sqsh | grep -v /.singularity.d/; cp m/image.sqsh app.sqsh; muster umount m
+		muster mount $APP m --squashfs >/dev/null; ls m; unsquashfs -l m/image.sqsh; cp m/image.sqsh app.sqsh; muster umount m
 		muster run ./app.sqsh sh -c 'echo $FROM; pwd'
 		muster run app.sqsh
 		muster run ./missing.sqsh # fails
@@ -111,41 +109,41 @@ var scripts = []script{
 		muster run $APP /etc/passwd # fails
 		muster run $REG/missing:1 # fails
 		muster run --report report.json $APP >/dev/null; cat report.json`},
-	{name: "run with the site's entries", needsMount: true, since: release.Second, notOn: release.V010, lines: `
+	{name: "run with the site's entries", needsMount: true, lines: `
 		HOME=/root muster run --entry $APP tool
 		cd /root && muster run --entry $APP sh -c 'pwd; /root/miniconda3/bin/tool'
 		echo 'entry: {binds: ["/scratch*"], env: [SITE=a]}' >a.yaml; muster --config a.yaml run --entry $APP sh -c 'echo $SITE'
 		muster run --entry $APP env | sort`},
-	{name: "SIF", needsMount: true, since: release.V010, lines: `
+	{name: "SIF", needsMount: true, lines: `
 		muster pull $APP app.sif; stat -c %a app.sif
 		muster pull $APP app.sif # fails
 		muster run app.sif
 		CALLER=1 muster run app.sif sh -c 'echo $CALLER $FROM; pwd; echo result >f'; cat f
 		muster run --entry $APP sh -c "echo kept >$HOME/g"; cat g
-		mkdir m; muster mount ./app.sif m >/dev/null; find m -printf '%p %y %m %U\n' | ` + withoutAddedFiles + ` | sort; cat m/data/* | sha256sum; muster umount m`},
-	{name: "reports on image files", since: release.V020, lines: `
+		mkdir m; muster mount ./app.sif m >/dev/null; find m -printf '%p %y %m %U\n' | sort; cat m/data/* | sha256sum; muster umount m`},
+	{name: "reports on image files", lines: `
 		muster pull $APP app.sif
 		muster estimate app.sif --hosts 4 --price 3 --json # varies
 		muster plan app.sif --hosts a,b,c,d --json # varies
 		muster preflight app.sif --json # varies`},
-	{name: "results beside the image's software", needsMount: true, since: release.V010, lines: `
+	{name: "results beside the image's software", needsMount: true, lines: `
 		muster pull $APP app.sif; mkdir root; cp "$(command -v muster)" .
 		unshare -m sh -c 'mount --bind root /root; cd /root; ~/muster run ~/app.sif sh -c "echo result >f"'; cat root/f
 		unshare -m sh -c 'mount --bind root /root; HOME=/root ./muster run --entry $APP sh -c "echo result >/root/g"'; cat root/g
 		ls -A root`},
-	{name: "directory", needsMount: true, since: release.V010, lines: `
+	{name: "directory", needsMount: true, lines: `
 		mkdir -p m model/sub; seq 2000000 >model/weights; echo {} >model/sub/config.json
 		muster mount ./model m --json # varies
 		diff -r model m && muster umount m
 		muster mount ./model m >/dev/null && diff -r model m && muster umount m`},
-	{name: "index location", needsMount: true, since: release.V020, lines: `
+	{name: "index location", needsMount: true, lines: `
 		muster index push --to-location $V1 # fails
 		muster --store-dir ../builder --index-location $PWD/location index push --to-location $V1 --json # varies
 		mkdir m; muster mount $V1 m --require-lazy # fails
 		MUSTER_INDEX_LOCATION=$PWD/location muster mount $V1 m --require-lazy >/dev/null; cat m/data/changed; muster umount m
 		MUSTER_INDEX_LOCATION=$PWD/location muster index prune --older-than 90d --json; ls location | grep -c -m1 muster-1-
 		MUSTER_INDEX_LOCATION=$PWD/location muster index prune --older-than 1ms >/dev/null; ls location | wc -l`},
-	{name: "shared directories", needsMount: true, since: release.V020, lines: `
+	{name: "shared directories", needsMount: true, lines: `
 		mkdir -p model; seq 2000000 >model/weights
 		MUSTER_SHARED_DIRS=$PWD/model muster host-exec sh -c 'sha256sum model/weights; stat -fc %T model'
 		muster host-exec --shared-dirs model touch model/new # fails
@@ -154,10 +152,7 @@ var scripts = []script{
 		muster run --shared-dirs model $APP cat $PWD/model/weights | sha256sum`},
 }
 
-// withoutAddedFiles filters out the files of Apptainer's own SIFs that those of release 0.1.0 lack.
-const withoutAddedFiles = `grep -Ev '/.singularity.d/(Singularity|env/(01-base|94-appsbase|95-apps|99-runtimevars).sh) '`
-
-// A script does the same with this tree as with each release that could run it.
+// A script does the same with this tree as with the release.
 func TestScripts(t *testing.T) {
 	current := currentBinary(t)
 	for _, s := range scripts {
@@ -167,17 +162,12 @@ func TestScripts(t *testing.T) {
 				t.Skip("needs root")
 			}
 			now := newSession(t).run(current, s.lines)
-			release.Each(t, func(t *testing.T, r release.Release) {
-				if r.Before(s.since) || r == s.notOn {
-					t.Skip("this release cannot run it")
+			for i, before := range newSession(t).run(release.Binary(t), s.lines) {
+				checkExitCode(t, before)
+				for _, d := range differences(before, now[i]) {
+					t.Errorf("%s: %s", before.line, d)
 				}
-				for i, before := range newSession(t).run(r.Binary(t), s.lines) {
-					checkExitCode(t, before)
-					for _, d := range differences(before, now[i]) {
-						t.Errorf("%s: %s", before.line, d)
-					}
-				}
-			})
+			}
 		})
 	}
 }

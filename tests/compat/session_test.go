@@ -143,7 +143,7 @@ func differences(before, now outcome) []string {
 // must stay.
 var measured = regexp.MustCompile(`(?i)\.(took|\w*seconds|pid|version|tool|fetched|server|origin_bytes|used|created|\w*free|inodes|last_use|alloc|unique|freed|files|text)\b`)
 
-// omittedIfEmpty matches the paths of an estimate's values that every release leaves out when they are empty or zero.
+// omittedIfEmpty matches the paths of an estimate's values that are left out when they are empty or zero.
 var omittedIfEmpty = regexp.MustCompile(`\.(main_cause|background_egress_bytes)$`)
 
 func changedValues(path string, before, now any, varies bool) (list []string) {

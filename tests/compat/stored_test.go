@@ -9,24 +9,23 @@ import (
 	"github.com/muster-hpc/muster/tests/registry"
 )
 
-// upgradeAndRollback runs test in both directions between this tree and each release from since on. The binary writer stores
-// something that reader must be able to use.
-func upgradeAndRollback(t *testing.T, since release.Release, test func(t *testing.T, writer, reader string)) {
+// upgradeAndRollback runs test in both directions between this tree and the release. The binary writer stores something
+// that reader must be able to use.
+func upgradeAndRollback(t *testing.T, test func(t *testing.T, writer, reader string)) {
 	current := currentBinary(t)
 	if os.Geteuid() != 0 {
 		t.Skip("needs root")
 	}
-	release.Since(t, since, func(t *testing.T, r release.Release) {
-		old := r.Binary(t)
-		t.Run("upgrade", func(t *testing.T) { test(t, old, current) })
-		t.Run("rollback", func(t *testing.T) { test(t, current, old) })
-	})
+	t.Parallel()
+	old := release.Binary(t)
+	t.Run("upgrade", func(t *testing.T) { test(t, old, current) })
+	t.Run("rollback", func(t *testing.T) { test(t, current, old) })
 }
 
 // A rebuilt image whose changed parts one version has cached opens whole with the other, without the registry.
 func TestReusedFilesAfterUpgradeAndRollback(t *testing.T) {
 	const read = `muster mount $V2 m >/dev/null; cat m/data/changed; cat m/data/* | sha256sum; muster umount m`
-	upgradeAndRollback(t, release.V010, func(t *testing.T, writer, reader string) {
+	upgradeAndRollback(t, func(t *testing.T, writer, reader string) {
 		s := newSession(t)
 		for _, o := range s.run(writer, `
 			muster --store-dir ../builder index push $V2
@@ -47,7 +46,7 @@ func TestReusedFilesAfterUpgradeAndRollback(t *testing.T) {
 
 // The index that one version has published in index.location starts the image lazily with the other, on an empty cache.
 func TestLocationAfterUpgradeAndRollback(t *testing.T) {
-	upgradeAndRollback(t, release.V020, func(t *testing.T, writer, reader string) {
+	upgradeAndRollback(t, func(t *testing.T, writer, reader string) {
 		for _, location := range []string{"$PWD/location", "$REG/site/indexes"} {
 			s := newSession(t)
 			muster := "MUSTER_INDEX_LOCATION=" + location + " muster"

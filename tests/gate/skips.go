@@ -18,7 +18,6 @@ var allowedSkips = []struct{ pattern, unless, why string }{
 	{`make e2e-kernels`, "MUSTER_KERNELS", "it needs virtual machines, and that target runs it"},
 	{`^flux is not on PATH$|^no Slurm with namespace/linux on PATH$`, "", "neither Debian nor conda-forge has that program or release"},
 	{`^NOT TESTED: `, "", "the Kubernetes lab lacks a program or a cgroup layout that the set-up cannot provide"},
-	{`^this release cannot run it$`, "", "the script uses a feature that is newer than the release, or one that the release broke"},
 	{`^these tests run natively here$`, "", "an arm64 machine needs no emulation"},
 }
 

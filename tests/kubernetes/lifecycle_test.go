@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"os"
-	"os/exec"
 	"path/filepath"
 	"strings"
 	"testing"
@@ -257,24 +256,17 @@ func TestLifecycleOfManifest(t *testing.T) {
 	var before workload
 
 	s.step("released", func(s site) {
-		keys := t.TempDir()
-		check(s.T, exec.Command(release.Binary(t), "agent", "init", keys, "--hosts", "node[1-3]").Run())
 		for _, n := range c.Nodes() {
 			s.clean(n.Name)
-			s.removeImages(n.Name) // the release's store is on the root, and stays there
-			check(s.T, os.CopyFS(n.Root+"/etc/muster/keys", os.DirFS(keys+"/hosts/"+n.Name)))
 		}
 		apply(s, release.Source(t)+"/configs/kubernetes/muster.yaml", release.Binary(t))
-		before = s.start("node1", image, "overlayfs")
+		before = s.start("node1", image, "muster")
 	})
 	var file string
 	s.step("apply", func(s site) {
 		file = apply(s, manifestFile, musterBinary(t))
 		s.inOneCluster()
 		s.undisturbed(before)
-		for _, n := range c.Nodes() {
-			s.on(n.Name, "rm -r /etc/muster/keys")
-		}
 	})
 	s.step("delete", func(s site) {
 		witness := s.start("node1", image, "muster")

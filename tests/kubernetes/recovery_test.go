@@ -168,12 +168,11 @@ func TestRecoveryFromFailingAgent(t *testing.T) {
 	f.leave()
 }
 
-// The release recognized its settings only by their comments, which nvidia-ctk removes on one node.
+// The chart of the release is upgraded under running pods, after nvidia-ctk has rewritten containerd's settings on one node.
 func TestUpgradeFromRelease(t *testing.T) {
 	f := prepareFleet(t, first)
-	f.each("empty", func(v victim) { v.removeImages(v.node) }) // the release copies them to the root
-	chart := filepath.Join(release.Second.Source(t), "configs/kubernetes/chart")
-	check(t, f.c.InstallChartFrom(t.Context(), chart, release.Second.Binary(t), "--reset-values"))
+	chart := filepath.Join(release.Source(t), "configs/kubernetes/chart")
+	check(t, f.c.InstallChartFrom(t.Context(), chart, release.Binary(t), "--reset-values"))
 	f.rolledOut()
 	f.startWitnesses()
 	f.run([]fault{nvidiaToolkit}, func(victim) {})
@@ -185,7 +184,6 @@ func TestUpgradeFromRelease(t *testing.T) {
 	if f.on("node2", runtimePID) != containerd {
 		t.Error("containerd was restarted")
 	}
-	f.on("node2", "test -d /var/lib/muster/state; test ! -e "+store)
 	f.suffer(agentKilled, configResetAtBoot) // the release's agent has pulled the new version's image lazily
 	f.leave()
 }

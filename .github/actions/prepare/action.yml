@@ -1,5 +1,5 @@
 name: Prepare
-description: Installs micromamba, and restores compiled packages, built releases, tools and test images.
+description: Installs micromamba, and restores compiled packages, the previous release, tools and test images.
 
 inputs:
   cache:

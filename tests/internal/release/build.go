@@ -14,21 +14,11 @@ import (
 	"github.com/muster-hpc/muster/tests/internal/tools"
 )
 
-var errNoCommit = errors.New("a released commit is not in this checkout: run git fetch --unshallow")
+var errNoCommit = errors.New("the release's commit is not in this checkout: run git fetch --unshallow")
 
-// BuildAll builds the releases that tools.CacheDir does not have yet. That can download modules.
-func BuildAll(ctx context.Context) error {
-	for _, r := range all {
-		if _, err := r.build(ctx); err != nil {
-			return fmt.Errorf("%.7s: %w", r, err)
-		}
-	}
-	return nil
-}
-
-// build returns the directory with the release's source tree and binary. It is made once from the repository's history.
-func (r Release) build(ctx context.Context) (string, error) {
-	commit := string(r)
+// Build returns the directory with the release's source tree and binary. It is made once from the repository's history, which can
+// download modules.
+func Build(ctx context.Context) (string, error) {
 	cache, err := tools.CacheDir()
 	if err != nil {
 		return "", err
@@ -67,7 +57,7 @@ func (r Release) build(ctx context.Context) (string, error) {
 	return dir, os.Rename(tmp, dir)
 }
 
-// lockBuilds makes the tests of all packages build one release at a time, each once. Closing the file unlocks.
+// lockBuilds makes the tests of all packages build the release only once. Closing the file unlocks.
 func lockBuilds(cache string) (*os.File, error) {
 	if err := os.MkdirAll(cache, 0o755); err != nil {
 		return nil, err
