@@ -2,6 +2,7 @@ package agent_test
 
 import (
 	"bytes"
+	"context"
 	"errors"
 	"io"
 	"path/filepath"
@@ -9,6 +10,7 @@ import (
 
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/image"
+	"github.com/muster-hpc/muster/agent/internal/index/layerindex"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/tests/images"
 	"github.com/muster-hpc/muster/tests/registry"
@@ -30,7 +32,8 @@ func TestSingleFrameZstdIsDerivedWhileStaging(t *testing.T) {
 	frame := images.ZstdSingle(archive)
 	l := origin.Descriptor{MediaType: images.MediaLayerZstd, Digest: ztoc.DigestOf(frame), Size: int64(len(frame))}
 	r := bytes.NewReader(frame)
-	if _, err := buildTable(r, l, image.Options{}, 1); !errors.Is(err, image.ErrDerive) || r.Len() == 0 {
+	src := layerindex.Source{Open: func(context.Context) (io.ReadCloser, error) { return io.NopCloser(r), nil }}
+	if _, err := (layerindex.Builder{Cores: 1}).Index(t.Context(), l, src); !errors.Is(err, ztoc.ErrNoRestart) || r.Len() == 0 {
 		t.Errorf("indexing ended with %v, and left %d of %d bytes unread", err, r.Len(), len(frame))
 	}
 

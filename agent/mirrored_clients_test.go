@@ -63,7 +63,7 @@ func TestMirrorSkopeo(t *testing.T) {
 func (w *world) containerd(mirror string, users map[string]string) (agents map[string]bool, err error) {
 	w.t.Helper()
 	certs := w.t.TempDir()
-	hosts, err := runtimes.Hosts("", mirror)
+	hosts, err := runtimes.HostsBeside("", mirror, nil)
 	if err == nil {
 		err = os.Mkdir(filepath.Join(certs, "_default"), 0o755)
 	}

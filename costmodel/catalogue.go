@@ -111,10 +111,3 @@ func (i Instance) Apply(p Parameters) {
 		p.Give(ParamLink, exactly(min(i.Network, maxInterface)*1e9/8), "one network interface of "+i.Name)
 	}
 }
-
-// PriceOf returns the price of an instance type in the built-in catalogue, or else in [Instances].
-func PriceOf(instance string) (Parameter, error) {
-	i := BuiltinCatalogue().Find(instance)
-	i.Price = cmp.Or(i.Price, Instances[instance])
-	return i.PriceParameter()
-}

@@ -1,6 +1,7 @@
 package costmodel
 
 import (
+	"cmp"
 	"encoding/csv"
 	"errors"
 	"fmt"
@@ -31,7 +32,9 @@ func sequence(n int, shared bool, mb ...float64) []Image {
 func scenario(t *testing.T, images []Image, hosts int, instance string) Scenario {
 	t.Helper()
 	p := Defaults(Study(), "ghcr")
-	price, err := PriceOf(instance)
+	i := BuiltinCatalogue().Find(instance)
+	i.Price = cmp.Or(i.Price, Instances[instance])
+	price, err := i.PriceParameter()
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -205,7 +208,7 @@ func TestBadScenarios(t *testing.T) {
 			t.Errorf("%s: %v", name, err)
 		}
 	}
-	if _, err := PriceOf("p6.colossal"); !errors.Is(err, ErrScenario) || !strings.Contains(err.Error(), "p5.48xlarge") {
+	if _, err := BuiltinCatalogue().Find("p6.colossal").PriceParameter(); !errors.Is(err, ErrScenario) || !strings.Contains(err.Error(), "p5.48xlarge") {
 		t.Errorf("an unknown instance type: %v", err)
 	}
 }

@@ -11,7 +11,7 @@ import (
 func ExampleEstimate() {
 	model := costmodel.Study()
 	parameters := costmodel.Defaults(model, "")
-	price, err := costmodel.PriceOf("p5.48xlarge")
+	price, err := costmodel.BuiltinCatalogue().Find("p5.48xlarge").PriceParameter()
 	if err != nil {
 		log.Fatal(err)
 	}

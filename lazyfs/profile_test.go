@@ -3,7 +3,6 @@ package lazyfs_test
 import (
 	"bytes"
 	"context"
-	"crypto/sha256"
 	"encoding/binary"
 	"errors"
 	"io"
@@ -332,21 +331,6 @@ func TestWarmFile(t *testing.T) {
 				t.Errorf("%+v", s)
 			}
 		})
-		t.Run("version 1", func(t *testing.T) {
-			b := slices.Clone(good)
-			b[8] = 1
-			data := b[4096:]
-			for entry := range slices.Chunk(b[len(b)-tail:len(b)-80], 48) {
-				n := binary.LittleEndian.Uint32(entry[4:])
-				*(*[32]byte)(entry[16:]), data = sha256.Sum256(data[:n]), data[n:]
-			}
-			*(*[32]byte)(b[len(b)-40:]) = sha256.Sum256(b[len(b)-tail : len(b)-40])
-			m := mount(t, img, c, func(c *lazyfs.Config) { c.Warm = open(t, b) })
-			readParts(t, m, img)
-			if s := m.server.Stats(); s.WarmPieces == 0 || s.WarmBad != 0 {
-				t.Errorf("%+v", s)
-			}
-		})
 		t.Run("rotten", func(t *testing.T) {
 			b := slices.Clone(good)
 			for i := 4096; i < len(b)-tail; i += 40_000 {
@@ -368,6 +352,11 @@ func TestWarmFile(t *testing.T) {
 		other := small(t)
 		if _, err := lazyfs.New(lazyfs.Config{Table: other.table, Layers: other.layers, Blobs: &memory{}, Warm: open(t, good)}); !errors.Is(err, lazyfs.ErrWarm) {
 			t.Errorf("of other layers: %v", err)
+		}
+		older := slices.Clone(good)
+		older[8] = 1
+		if _, err := lazyfs.New(lazyfs.Config{Table: img.table, Layers: img.layers, Blobs: &memory{}, Warm: open(t, older)}); !errors.Is(err, lazyfs.ErrWarm) {
+			t.Errorf("of version 1: %v", err)
 		}
 		r := rand.New(rand.NewPCG(1, 1))
 		for range 300 {

@@ -31,8 +31,8 @@ import (
 //	         footer before this field, "\x89mwarm\r\n"
 //
 // A piece has at most WarmPiece bytes. It is checked on every read, so the file needs no other protection: a corrupt
-// piece only costs the decompression that it would have saved. The checksum is a CRC-32C followed by zeros, or a
-// SHA-256 in version 1. It is stored with the data, so either kind detects only accidental damage.
+// piece only costs the decompression that it would have saved. The checksum is a CRC-32C followed by zeros. It is
+// stored with the data, so it detects only accidental damage. A file of another version is written anew.
 const (
 	warmMagic   = "\x89mwarm\r\n"
 	warmVersion = 2
@@ -61,7 +61,6 @@ type warmPiece struct {
 
 type warm struct {
 	f       *os.File
-	version uint32
 	pieces  []warmPiece
 	byLayer [][]int // sorted by offset
 	corrupt []atomic.Bool
@@ -70,11 +69,7 @@ type warm struct {
 
 var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 
-// pieceSum is the checksum of a piece in a version of the format.
-func pieceSum(version uint32, b []byte) (sum [sha256.Size]byte) {
-	if version == 1 {
-		return sha256.Sum256(b)
-	}
+func pieceSum(b []byte) (sum [sha256.Size]byte) {
 	binary.LittleEndian.PutUint32(sum[:], crc32.Checksum(b, castagnoli))
 	return sum
 }
@@ -159,7 +154,7 @@ func (x *warmWriter) add(layer int, off int64, b []byte) error {
 	if _, err := x.w.Write(b); err != nil {
 		return err
 	}
-	sum := pieceSum(warmVersion, b)
+	sum := pieceSum(b)
 	x.index = binary.LittleEndian.AppendUint32(x.index, uint32(layer))
 	x.index = binary.LittleEndian.AppendUint32(x.index, uint32(len(b)))
 	x.index = binary.LittleEndian.AppendUint64(x.index, uint64(off))
@@ -272,7 +267,7 @@ func openWarm(f *os.File, layers []Layer) (*warm, error) {
 		return nil, bad("bad magic number")
 	}
 	version := binary.LittleEndian.Uint32(head[len(warmMagic):])
-	if version < 1 || version > warmVersion {
+	if version != warmVersion {
 		return nil, bad(fmt.Sprintf("version %d", version))
 	}
 	if sum := layersSum(layers); !bytes.Equal(foot[8:8+sha256.Size], sum[:]) {
@@ -282,7 +277,7 @@ func openWarm(f *os.File, layers []Layer) (*warm, error) {
 	if n > maxWarmPieces || int64(n)*warmEntry > size-int64(warmHeader+warmFooter) {
 		return nil, bad(fmt.Sprintf("%d pieces", n))
 	}
-	w := &warm{f: f, version: version, pieces: make([]warmPiece, n), byLayer: make([][]int, len(layers)), corrupt: make([]atomic.Bool, n)}
+	w := &warm{f: f, pieces: make([]warmPiece, n), byLayer: make([][]int, len(layers)), corrupt: make([]atomic.Bool, n)}
 	index := make([]byte, int64(n)*warmEntry, int(n)*warmEntry+warmFooter)
 	if _, err := f.ReadAt(index, size-int64(warmFooter)-int64(len(index))); err != nil && len(index) > 0 {
 		return nil, err
@@ -384,7 +379,7 @@ func (w *warm) without(p Profile) (out Profile) {
 func (w *warm) read(p []byte, piece int) error {
 	m := &w.pieces[piece]
 	_, err := w.f.ReadAt(p, m.at)
-	if err == nil && pieceSum(w.version, p) != m.sum {
+	if err == nil && pieceSum(p) != m.sum {
 		err = errors.New("it does not match its checksum")
 	}
 	if err != nil {

@@ -385,45 +385,5 @@ func (c *Client) expire(s *Stream) {
 	}
 }
 
-// Blob fetches a whole blob that is small enough to be held in memory (a packed ztoc, a profile), of at most max bytes, and checks its
-// digest.
-func (c *Client) Blob(ctx context.Context, to Host, h Hello, ref ztoc.BlobRef, max int64) ([]byte, error) {
-	if ref.Size < 0 || ref.Size > max {
-		return nil, fmt.Errorf("%s: %s has %d bytes, the limit is %d", to, ref.Digest, ref.Size, max)
-	}
-	h.Priority = ztoc.Prefetch
-	s, err := c.Open(ctx, to, h)
-	if err != nil {
-		return nil, err
-	}
-	defer s.Close()
-	b := make([]byte, ref.Size)
-	if len(b) > 0 {
-		if _, err := s.Want(ref.Digest, []ztoc.Range{{Start: 0, End: ref.Size}}); err != nil {
-			return nil, err
-		}
-	}
-	for done := len(b) == 0; !done; {
-		e, err := s.Next()
-		if err != nil {
-			return nil, err
-		}
-		switch e.Kind {
-		case Bytes:
-			copy(b[e.Range.Start:], e.Data)
-		case Missing:
-			return nil, fmt.Errorf("%s: %s: %w", to, ref.Digest, ErrNotHere)
-		case Refused:
-			return nil, e.Err
-		case Done:
-			done = true
-		}
-	}
-	if ztoc.DigestOf(b) != ref.Digest {
-		return nil, fmt.Errorf("%s: %w: digest mismatch for %s", to, ErrWrong, ref.Digest)
-	}
-	return b, nil
-}
-
 // ErrWrong says that bytes do not have the digest that they should have.
 var ErrWrong = errors.New("wrong bytes")

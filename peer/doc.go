@@ -19,7 +19,7 @@
 //  1. A child opens one Stream to each parent of a plan. Hello says for which plan, at which rank it stands and with what
 //     grant; both ends know the other's name from its certificate.
 //  2. Want names a blob and ranges of it, in any number and order, at any time, also while bytes arrive. The parent
-//     cuts them at the grid of pieces. Drop takes ranges back that came from elsewhere.
+//     cuts them at the grid of pieces.
 //  3. For each Want the parent opens the blob at its Source, which checks the grant. Each piece is then in one of three states:
 //     ready (the Source has all of it), promised (the Source says that this child may wait for it: it stands before
 //     the child in the plan's order) or missing. Missing is told at once. Only the Source knows plans, so only the Source can

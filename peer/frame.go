@@ -23,7 +23,6 @@ import (
 //	want     digest (32 bytes), ranges
 //	bring    as want, for one range: the parent fetches what it lacks, if it can
 //	soon     as want, to be sent in smaller pieces
-//	drop     ranges
 //
 // The parent sends:
 //
@@ -38,7 +37,6 @@ import (
 const (
 	kindHello   = 1
 	kindWant    = 2
-	kindDrop    = 3
 	kindBring   = 4
 	kindSoon    = 5
 	kindData    = 16
@@ -86,7 +84,7 @@ func parseHeader(b []byte) (header, error) {
 		ok = ok && h.length == 0
 	case kindHello, kindBeat:
 		ok = ok && h.offset == 0 && h.want == 0
-	case kindWant, kindBring, kindSoon, kindDrop, kindMissing, kindEnd:
+	case kindWant, kindBring, kindSoon, kindMissing, kindEnd:
 		ok = ok && h.offset == 0 && h.want != 0
 	default:
 		ok = false

@@ -27,7 +27,6 @@ func TestGoldenFrames(t *testing.T) {
 	add("want", header{kind: kindWant, want: 1}, want)
 	add("bring", header{kind: kindBring, want: 1}, want)
 	add("soon", header{kind: kindSoon, want: 1}, want)
-	add("drop", header{kind: kindDrop, want: 1}, ranges)
 	add("data", header{kind: kindData, want: 1, offset: 4096}, []byte("data"))
 	add("missing", header{kind: kindMissing, want: 1}, ranges)
 	add("end", header{kind: kindEnd, want: 1}, nil)

@@ -45,7 +45,7 @@ var (
 	Spec = Question[[]byte, []byte]{Name: "Spec", MaxAsk: 4 << 20, MaxAnswer: 16 << 20, Timeout: 30 * time.Second}
 	// Begin hands over a JobSpec: the stage begins at that host before its own prolog has called.
 	Begin = Question[[]byte, struct{}]{Name: "Begin", MaxAsk: 16 << 20}
-	// Ztoc asks for the packed ztoc of a layer; it is fetched by its own digest like any blob (Client.Blob).
+	// Ztoc asks for the packed ztoc of a layer; it is fetched by its own digest like any blob.
 	Ztoc = Question[ZtocAsk, ZtocAnswer]{Name: "Ztoc"}
 	// Holders asks a directory host who has blobs, and Announce tells one.
 	Holders  = Question[HoldersAsk, HoldersAnswer]{Name: "Holders", MaxAsk: 1 << 20, MaxAnswer: 4 << 20}

@@ -57,7 +57,7 @@ const (
 	stateLook  state = iota // in parent.look
 	stateWait               // promised; Watch will tell
 	stateReady              // in parent.ready
-	stateDone               // sent, told as missing, or dropped
+	stateDone               // sent, or told as missing
 )
 
 func (p *parent) poke() {
@@ -120,13 +120,6 @@ func (p *parent) hear(ctx context.Context, h header) error {
 			return err
 		}
 		return p.want(ctx, &want{id: h.want, asker: p.asker, bring: h.kind == kindBring, digest: digest, cut: c})
-	case kindDrop:
-		ranges, err := parseRanges(body)
-		if err != nil {
-			return err
-		}
-		p.drop(h.want, ranges)
-		return nil
 	}
 	return fmt.Errorf("%w: a child sent frame kind %d", ErrProtocol, h.kind)
 }
@@ -222,25 +215,6 @@ func (p *parent) refuse(id uint32, err error) {
 	p.mu.Lock()
 	p.control = append(p.control, frame(header{kind: kindRefused, want: id, offset: refusal(err)}, nil)...)
 	p.mu.Unlock()
-	p.poke()
-}
-
-// drop marks the pieces that lie wholly in ranges as done.
-func (p *parent) drop(id uint32, ranges []ztoc.Range) {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	w := p.wants[id]
-	if w == nil {
-		return // it ended while the frame was on its way
-	}
-	for _, r := range ranges {
-		w.cut.touching(r, func(i int) {
-			if w.state[i] != stateDone && holds(ranges, w.cut.item(i)) {
-				w.state[i] = stateDone
-				w.left--
-			}
-		})
-	}
 	p.poke()
 }
 
@@ -371,7 +345,7 @@ func (p *parent) check(w *want, missing []ztoc.Range, from, to int) []ztoc.Range
 		}
 		p.mu.Unlock()
 		if !look {
-			continue // dropped
+			continue
 		}
 		r := w.cut.item(i)
 		have := w.blob.Have(r)
@@ -381,7 +355,7 @@ func (p *parent) check(w *want, missing []ztoc.Range, from, to int) []ztoc.Range
 		}
 		p.mu.Lock()
 		switch {
-		case w.state[i] != stateWait: // arrived or dropped meanwhile
+		case w.state[i] != stateWait: // arrived meanwhile
 		case have:
 			w.state[i] = stateReady
 			p.ready = append(p.ready, item{w, uint32(i)})
@@ -415,13 +389,8 @@ func (p *parent) tell(w *want, missing []ztoc.Range) {
 func (p *parent) next() (it item, out []byte) {
 	p.mu.Lock()
 	var ended []*want
-	for len(p.ready) > 0 {
-		it = p.ready[0]
-		p.ready = p.ready[1:]
-		if it.w.state[it.i] == stateReady {
-			break
-		}
-		it = item{} // dropped
+	if len(p.ready) > 0 {
+		it, p.ready = p.ready[0], p.ready[1:]
 	}
 	out = p.control
 	p.control = nil
@@ -508,10 +477,8 @@ func (p *parent) piece(ctx context.Context, it item, beat <-chan time.Time) erro
 	}
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if it.w.state[it.i] != stateDone { // dropped while it was sent
-		it.w.state[it.i] = stateDone
-		it.w.left--
-	}
+	it.w.state[it.i] = stateDone
+	it.w.left--
 	return nil
 }
 

@@ -23,7 +23,7 @@ const (
 	Bytes EventKind = iota + 1
 	// Missing: the parent will not bring Event.Ranges. Ask somebody else.
 	Missing
-	// Done: nothing more comes for this Want; all of it was Bytes or Missing, or was dropped.
+	// Done: nothing more comes for this Want; all of it was Bytes or Missing.
 	Done
 	// Refused: nothing comes for this Want, because of Event.Err (ErrNotHere, ErrDenied, ErrBusy).
 	Refused
@@ -42,7 +42,7 @@ type Event struct {
 	Err    error
 }
 
-// A Stream is a child's connection to one parent. One goroutine may call Next while another calls Want, Drop or Close.
+// A Stream is a child's connection to one parent. One goroutine may call Next while another calls Want or Close.
 type Stream struct {
 	host   Host
 	conn   *session
@@ -119,18 +119,6 @@ func (s *Stream) want(kind byte, prefix []byte, d ztoc.Digest, ranges []ztoc.Ran
 	s.wants[id] = w // before it is sent: the answer may be quicker than this goroutine
 	s.mu.Unlock()
 	return id, s.write(append(prefix, frame(header{kind: kind, want: id}, appendRanges(body, ranges))...))
-}
-
-// Drop takes back the pieces of a Want that lie wholly in ranges, because they came from elsewhere. Some may still arrive.
-func (s *Stream) Drop(want uint32, ranges []ztoc.Range) error {
-	ranges, err := normal(ranges)
-	if err != nil || len(ranges) == 0 {
-		return err
-	}
-	if len(ranges) > MaxRanges {
-		return fmt.Errorf("peer: %d ranges dropped at once", len(ranges))
-	}
-	return s.write(frame(header{kind: kindDrop, want: want}, appendRanges(nil, ranges)))
 }
 
 func (s *Stream) write(b []byte) error {

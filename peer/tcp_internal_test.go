@@ -3,7 +3,6 @@ package peer
 import (
 	"errors"
 	"net/netip"
-	"strings"
 	"testing"
 )
 
@@ -26,14 +25,14 @@ func TestOnlyRPCsLeaveDataNetwork(t *testing.T) {
 		"both on the fabric":          {fixedSite{fabric, true, onControl}, onFabric, onFabric, onFabric},
 		"to the controller":           {fixedSite{fabric, true, onControl}, onControl, onControl, ""},
 		"to a stranger":               {fixedSite{fabric, true, ""}, onControl, "", ""},
-		"from the controller":         {fixedSite{nil, false, onControl}, onFabric, onControl + " " + onFabric, onFabric},
+		"from the controller":         {fixedSite{nil, false, onControl}, onFabric, onControl, onFabric},
 		"between two off the fabric":  {fixedSite{fabric, false, onControl}, onControl, onControl, ""},
 		"one network, without gossip": {fixedSite{}, onControl, onControl, onControl},
 	} {
 		for proto, want := range map[string]string{protoAsk: x.rpc, protoRanges: x.ranges} {
-			addrs, err := (&tcp{o: TCPOptions{Site: x.site}}).routes(Host{"a", x.to}, proto)
-			if want == "" && !errors.Is(err, ErrDenied) || want != "" && (err != nil || strings.Join(addrs, " ") != want) {
-				t.Errorf("%s, %s: %q, %v; want %q", name, proto, addrs, err, want)
+			addr, err := (&tcp{o: TCPOptions{Site: x.site}}).route(Host{"a", x.to}, proto)
+			if want == "" && !errors.Is(err, ErrDenied) || want != "" && (err != nil || addr != want) {
+				t.Errorf("%s, %s: %q, %v; want %q", name, proto, addr, err, want)
 			}
 		}
 	}

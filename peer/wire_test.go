@@ -499,7 +499,7 @@ func FuzzChild(f *testing.F) {
 	ok := helloFrame(ztoc.Prefetch)
 	w := wantFrame(1, ztoc.Range{Start: 5, End: 1 << 20}, ztoc.Range{Start: 1 << 21, End: 1<<21 + 1})
 	f.Add(slices.Concat(ok, w))
-	f.Add(slices.Concat(ok, w, frame(header{kind: kindDrop, want: 1}, appendRanges(nil, []ztoc.Range{{Start: 0, End: 1 << 22}}))))
+	f.Add(slices.Concat(ok, w, wantFrame(1, ztoc.Range{Start: 0, End: 1 << 22})))
 	f.Add(slices.Concat(helloFrame(ztoc.Demand), w, wantFrame(2, ztoc.Range{Start: 0, End: 1})))
 	f.Fuzz(func(t *testing.T, says []byte) {
 		m := NewMemory()

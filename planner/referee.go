@@ -56,13 +56,6 @@ type Referee struct {
 	received int64     // View.Received at the previous review
 }
 
-// Judge is Review for a caller with no other sign of starvation than that it calls late. all is View.Received.
-//
-// Deprecated: Use Review, with the node's own signal for starvation.
-func (r *Referee) Judge(now time.Time, all int64, feeds []*Feed) []string {
-	return r.Review(View{Now: now, Received: all, Starved: !r.last.IsZero() && now.Sub(r.last) > 2*LookEvery}, feeds)
-}
-
 // Review returns for each feed why its parent is to be left, or "". Call it every LookEvery with the unfinished feeds.
 func (r *Referee) Review(v View, feeds []*Feed) []string {
 	elapsed := LookEvery

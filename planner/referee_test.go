@@ -7,6 +7,12 @@ import (
 	"github.com/muster-hpc/muster/ztoc"
 )
 
+// review has r review a node that counts as starved when the review is late.
+func review(r *Referee, now time.Time, received int64, feeds []*Feed) []string {
+	isLate := !r.last.IsZero() && now.Sub(r.last) > 2*LookEvery
+	return r.Review(View{Now: now, Received: received, Starved: isLate}, feeds)
+}
+
 // TestReferee plays feeds of given paces, in MB/s, and looks at who is sent off, and when.
 func TestReferee(t *testing.T) {
 	steady := func(rates ...float64) func(time.Duration) []float64 {
@@ -72,7 +78,7 @@ func TestReferee(t *testing.T) {
 					feeds[i].Got, feeds[i].Waited = feeds[i].Bytes, feeds[i].Waited+c.look
 					all += feeds[i].Got
 				}
-				for i, why := range r.Judge(begin.Add(at), all, feeds) {
+				for i, why := range review(&r, begin.Add(at), all, feeds) {
 					if why == "" {
 						continue
 					}
@@ -98,7 +104,7 @@ func TestSilentBehindAnother(t *testing.T) {
 	for at := LookEvery; at < 20*time.Second; at += LookEvery {
 		good.Bytes += int64(6e6 * LookEvery.Seconds())
 		good.Got, good.Waited = good.Bytes, good.Waited+LookEvery
-		for i, why := range r.Judge(begin.Add(at), good.Got, feeds) {
+		for i, why := range review(&r, begin.Add(at), good.Got, feeds) {
 			if why == "" {
 				continue
 			}
@@ -138,7 +144,7 @@ func TestFullLink(t *testing.T) {
 				p.Waited += LookEvery / 4
 			}
 		}
-		for i, why := range r.Judge(begin.Add(at), all, feeds) {
+		for i, why := range review(&r, begin.Add(at), all, feeds) {
 			if why != "" {
 				t.Fatalf("feed %d after %v: %s", i, at, why)
 			}
@@ -171,7 +177,7 @@ func TestSmallShare(t *testing.T) {
 					p.Got = int64(at.Seconds() / took.Seconds() * float64(p.Wanted))
 					all += p.Got
 				}
-				for i, why := range r.Judge(begin.Add(at), all, feeds) {
+				for i, why := range review(&r, begin.Add(at), all, feeds) {
 					if why == "" {
 						continue
 					}
@@ -232,7 +238,7 @@ func TestSilentOnlyParentIsLeftWhileOtherDataArrives(t *testing.T) {
 		var r Referee
 		feeds, left := []*Feed{{Wanted: 1e6}}, false
 		for at := LookEvery; at < StallTimeout && !left; at += LookEvery {
-			left = r.Judge(time.Unix(0, 0).Add(at), elsewhere, feeds)[0] != ""
+			left = review(&r, time.Unix(0, 0).Add(at), elsewhere, feeds)[0] != ""
 		}
 		if left != want {
 			t.Errorf("with %d bytes from elsewhere: left %v", elsewhere, left)

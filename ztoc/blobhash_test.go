@@ -57,8 +57,8 @@ func TestLayersHaveSegments(t *testing.T) {
 		corrupt := bytes.Clone(blob)
 		corrupt[len(corrupt)-1]++
 		for i, s := range segments {
-			intact, err1 := s.Matches(bytes.NewReader(blob[s.Start:]), nil)
-			unchanged, err2 := s.Matches(bytes.NewReader(corrupt[s.Start:]), nil)
+			intact, err1 := segmentMatches(s, bytes.NewReader(blob[s.Start:]))
+			unchanged, err2 := segmentMatches(s, bytes.NewReader(corrupt[s.Start:]))
 			noError(t, err1, err2)
 			if !intact || unchanged != (i == 0) {
 				t.Errorf("%s: segment %d matches the blob: %v, and its corrupt copy: %v", name, i, intact, unchanged)
@@ -69,7 +69,7 @@ func TestLayersHaveSegments(t *testing.T) {
 
 func TestSegmentWithoutStatesDoesNotMatch(t *testing.T) {
 	for _, s := range []Segment{{}, {Range: Range{End: 64}}} {
-		if ok, err := s.Matches(bytes.NewReader(make([]byte, 64)), nil); ok || err != nil {
+		if ok, err := segmentMatches(s, bytes.NewReader(make([]byte, 64))); ok || err != nil {
 			t.Errorf("%v: %v, %v", s.Range, ok, err)
 		}
 	}

@@ -13,7 +13,7 @@
 //     inflated bytes. What lies between two checkpoints is a span.
 //  4. It reads the tar headers in what comes out, where it lies, and packs the entries; content is skipped.
 //  5. Another goroutine hashes the blob and each span's compressed bytes. With the SHA extensions it computes both digests at once
-//     (package twosum); otherwise it hashes several spans at once in vector lanes. It also decompresses each span's first 32 KiB to
+//     (package multisha); otherwise it hashes several spans at once in vector lanes. It also decompresses each span's first 32 KiB to
 //     find which bytes of the preceding 32 KiB the span refers to. It keeps only those bytes, compressed. Two more goroutines
 //     compute the diff ID and the file digests, if requested.
 //  6. At the end the blob's digest and the diff ID are compared with what was wanted. Only then is

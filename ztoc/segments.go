@@ -2,7 +2,6 @@ package ztoc
 
 import (
 	"crypto/sha256"
-	"io"
 
 	"github.com/muster-hpc/muster/internal/multisha"
 )
@@ -51,12 +50,4 @@ func (z *Ztoc) Segments(blob BlobRef) []Segment {
 		list = append(list, Segment{Range{start, min(start+segmentSize, blob.Size)}, s})
 	}
 	return list
-}
-
-// Matches hashes the segment's bytes, which r starts with, through buf. If it returns false, they or the index are wrong.
-func (s Segment) Matches(r io.Reader, buf []byte) (bool, error) {
-	if len(buf) < multisha.MinBuffer {
-		buf = make([]byte, 32<<10)
-	}
-	return multisha.Verify([]Segment{s}, func(int64) io.Reader { return r }, buf)
 }

@@ -2,9 +2,12 @@ package ztoc
 
 import (
 	"bytes"
+	"io"
 	"math/rand/v2"
 	"slices"
 	"testing"
+
+	"github.com/muster-hpc/muster/internal/multisha"
 )
 
 func TestSegmentsVerifyTheDigest(t *testing.T) {
@@ -27,7 +30,7 @@ func TestSegmentsVerifyTheDigest(t *testing.T) {
 	}
 	matches := func(segments []Segment, blob []byte) (list []bool) {
 		for _, s := range segments {
-			ok, err := s.Matches(bytes.NewReader(blob[s.Start:]), nil)
+			ok, err := segmentMatches(s, bytes.NewReader(blob[s.Start:]))
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -61,4 +64,9 @@ func TestSegmentsVerifyTheDigest(t *testing.T) {
 			t.Errorf("%s: %v, want %v", c.name, got, c.want)
 		}
 	}
+}
+
+// segmentMatches reports whether r starts with the segment's bytes.
+func segmentMatches(s Segment, r io.Reader) (bool, error) {
+	return multisha.Verify([]Segment{s}, func(int64) io.Reader { return r }, make([]byte, 32<<10))
 }

@@ -97,6 +97,14 @@ func (o Options) scopes(ref origin.Reference) []layerindex.Scope {
 	return append(scopesOf(o.Job), layerindex.Repository(ref))
 }
 
+// scopesOf lists the scopes of the indexes that a job may use. Without a job, only trusted indexes count.
+func scopesOf(job string) []layerindex.Scope {
+	if job == "" {
+		return []layerindex.Scope{layerindex.Trusted}
+	}
+	return []layerindex.Scope{layerindex.Trusted, layerindex.Job(job)}
+}
+
 func (f *finder) layer(i int) origin.Descriptor { return f.img.Resolved.Layers[i] }
 
 func (f *finder) use(i int, ix layerindex.Index, mode Mode) {

@@ -61,7 +61,7 @@ type Options struct {
 	// Verified is for writing the image to a file. Only layers whose digest has been verified are read, so all are fetched
 	// whole, no attached index is used even if it is cached, and no files come from earlier versions.
 	Verified bool
-	// ForIndex is for MakeIndex and PushToLocation. A cached layer is then downloaded again if that may give it an index.
+	// ForIndex is for MakeIndex and PushToLocation.
 	ForIndex bool
 	// Index announces a call of MakeIndex with these options, which then need not decompress the pulled layers again. May be nil.
 	Index *IndexOptions
@@ -99,7 +99,7 @@ type Options struct {
 	Alone bool
 	// ShortReadAhead fetches little more than programs read. It is for a file that is shared to relieve its file system.
 	ShortReadAhead bool
-	// Job names a job whose layer indexes (KeepTable) are used where the store has no trusted one.
+	// Job names a job whose layer indexes are used where the store has no trusted one.
 	Job string
 	// PeerIndexes returns the packed index, or nil, of each layer that has none in the store. Only Survey calls it, before
 	// it looks in the registry. May be nil.
@@ -276,9 +276,6 @@ func (f *finder) findAll(ctx context.Context) error {
 		return err
 	}
 	f.o.Progress.phase("pull")
-	if err := f.reindex(ctx); err != nil {
-		return err
-	}
 	return f.pullMissing(ctx)
 }
 

@@ -216,7 +216,7 @@ func TestIndexBeside(t *testing.T) {
 	}
 	checkDiffIDs(t, lazy)
 
-	list, why, err := ListIndexes(t.Context(), w.repo(), "")
+	list, why, err := w.listAttached()
 	if err != nil || len(list) != 1 || list[0].Digest != x.Digest || list[0].Packed == 0 {
 		t.Errorf("listed %+v, %q, %v; want the one that was pushed", list, why, err)
 	}
@@ -665,4 +665,13 @@ func FuzzDynamic(f *testing.F) {
 		dynamic(bytes.NewReader(b), "/usr/bin")
 		shebang(bytes.NewReader(b))
 	})
+}
+
+// listAttached calls ListAttached for the world's image.
+func (w *world) listAttached() (list []ListedIndex, why string, err error) {
+	img, err := w.repo().Resolve(w.t.Context(), "")
+	if err != nil {
+		return nil, "", err
+	}
+	return ListAttached(w.t.Context(), w.repo(), img)
 }

@@ -328,17 +328,7 @@ type ListedIndex struct {
 	Location string `json:"location,omitempty"`
 }
 
-// ListIndexes looks for the indexes beside the image repo was opened for. None is no error; why then
-// says what the registry answered.
-func ListIndexes(ctx context.Context, repo origin.Repository, platform string) (list []ListedIndex, why string, err error) {
-	img, err := repo.Resolve(ctx, platform)
-	if err != nil {
-		return nil, "", err
-	}
-	return ListAttached(ctx, repo, img)
-}
-
-// ListAttached is like ListIndexes, but takes an image that is already resolved.
+// ListAttached returns the indexes that are attached to an image. None is no error; why then says what the registry answered.
 func ListAttached(ctx context.Context, repo origin.Repository, img origin.Image) (list []ListedIndex, why string, err error) {
 	found, why, err := origin.ListIndexes(ctx, repo, img)
 	for _, f := range found {

@@ -8,6 +8,7 @@ import (
 	"slices"
 	"testing"
 
+	"github.com/muster-hpc/muster/agent/internal/index/layerindex"
 	"github.com/muster-hpc/muster/agent/internal/index/published"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/store"
@@ -66,10 +67,11 @@ func TestBelieve(t *testing.T) {
 	s := newStore(t)
 	im := w.open(s)
 	img := im.Resolved
+	indexes := layerindex.In(s)
 	var tables [][]byte
 	for _, l := range img.Layers {
-		packed := KeptTable(s, l, "")
-		if err := errors.Join(KeepTable(s, l, packed, "job"), ForgetTable(s, l.Digest, "")); err != nil {
+		packed := indexes.Get(l, layerindex.Trusted)
+		if err := errors.Join(indexes.Put(l, layerindex.Job("job"), packed), indexes.Delete(l.Digest, layerindex.Trusted)); err != nil {
 			t.Fatal(err)
 		}
 		tables = append(tables, packed)
@@ -86,7 +88,7 @@ func TestBelieve(t *testing.T) {
 	for _, believed := range []bool{false, true} {
 		for i, l := range img.Layers {
 			if believed {
-				if err := KeepTable(s, l, tables[i], ""); err != nil {
+				if err := indexes.Put(l, layerindex.Trusted, tables[i]); err != nil {
 					t.Fatal(err)
 				}
 			}
@@ -127,7 +129,7 @@ func TestProfileOfARepeatedLayer(t *testing.T) {
 	s := newStore(t)
 	layer := newWorld(t, "gzip").open(s).Resolved.Layers[0]
 	found := Surveyed{
-		Image: origin.Image{Layers: []origin.Descriptor{layer, layer}}, Tables: [][]byte{KeptTable(s, layer, ""), nil},
+		Image: origin.Image{Layers: []origin.Descriptor{layer, layer}}, Tables: [][]byte{layerindex.In(s).Get(layer, layerindex.Trusted), nil},
 		Profile: lazyfs.Profile{Ranges: []lazyfs.ProfileRange{{Layer: 1, End: 512}}}.Encode(),
 	}
 	if got := found.StartRanges()[layer.Digest]; len(got) != 1 {

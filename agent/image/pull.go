@@ -89,7 +89,7 @@ func (f *finder) pull(ctx context.Context, i, cores int) error {
 	show := f.o.Progress.layer(l.Digest)
 	task := f.o.Store.BeginTask(ctx, "index of "+string(l.Digest), show)
 	defer task.End()
-	if ix, err := f.loader.Load(l, layerindex.Trusted); err == nil && !ix.MayHaveSeekPoints(l) {
+	if ix, err := f.loader.Load(l, layerindex.Trusted); err == nil {
 		show(l.Size)
 		f.use(i, ix, ModeKept)
 		return nil

@@ -57,7 +57,9 @@ func (f *finder) findPlan(ctx context.Context) *reuse.Plan {
 	if f.o.Job != "" || plan != nil && len(plan.Layers) == 0 {
 		return plan
 	}
-	plan = f.upgradePlan(plan)
+	if plan != nil && slices.ContainsFunc(plan.Layers, lacksDigestList) {
+		plan = nil
+	}
 	versions := f.o.chooseVersions(f.img.Resolved)
 	if plan == nil && len(versions) == 0 {
 		return nil
@@ -73,6 +75,9 @@ func (f *finder) findPlan(ctx context.Context) *reuse.Plan {
 	return plan
 }
 
+// lacksDigestList reports whether a layer's matches cannot be checked against its file digests, as in a plan of release 0.1.0.
+func lacksDigestList(l reuse.Layer) bool { return !l.Chunked && l.DigestList == "" }
+
 // savePlan caches the image's plan. nil removes it.
 func (f *finder) savePlan(plan *reuse.Plan) {
 	var encoded []byte
@@ -82,32 +87,6 @@ func (f *finder) savePlan(plan *reuse.Plan) {
 	if err := reuse.Save(f.o.Store, f.o.planName(f.img.Resolved), encoded); err != nil && plan != nil {
 		f.o.notCached("cannot cache which files are reused", err)
 	}
-}
-
-// upgradePlan adds the file digests that a plan of release 0.1.0 was made with. It returns nil if that plan reuses a file
-// that they do not name.
-func (f *finder) upgradePlan(plan *reuse.Plan) *reuse.Plan {
-	if plan == nil {
-		return nil
-	}
-	upgraded := false
-	for i, l := range plan.Layers {
-		if l.Chunked || l.DigestList != "" {
-			continue
-		}
-		s, ok := f.o.cachedSource(f.img.Resolved.Ref, l.Blob)
-		if !ok || !l.NamedBy(s) {
-			return nil
-		}
-		plan.Layers[i].DigestList, upgraded = s.DigestList, true
-	}
-	if upgraded {
-		for i, d := range plan.Donors {
-			plan.Donors[i].DigestList = f.cachedDigestList(d.Blob.Digest)
-		}
-		f.savePlan(plan)
-	}
-	return plan
 }
 
 // updateAllDigests updates the attached file digests of the image and of its earlier versions.

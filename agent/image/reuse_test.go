@@ -11,7 +11,6 @@ import (
 	"testing"
 
 	"github.com/muster-hpc/muster/agent/internal/index/layerindex"
-	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/lazyfs"
 	"github.com/muster-hpc/muster/lazyfs/tree"
@@ -307,7 +306,7 @@ func TestIndexListsFileDigests(t *testing.T) {
 	w := emptyWorld(t)
 	w.pushBuild(images.NewSeries(8, WholeBelow), asTar)
 	w.attachIndex()
-	list, _, err := ListIndexes(t.Context(), w.repo(), origin.DefaultPlatform())
+	list, _, err := w.listAttached()
 	if err != nil || len(list) != 1 || !list[0].FileDigests {
 		t.Fatalf("%+v, %v", list, err)
 	}

@@ -18,7 +18,6 @@ import (
 const (
 	MediaTypeManifest   = string(types.OCIManifestSchema1)
 	MediaTypeConfig     = string(types.OCIConfigJSON)
-	MediaTypeLayerGzip  = string(types.OCILayer)
 	MediaTypeIndex      = string(types.OCIImageIndex)
 	MediaTypeDocker     = string(types.DockerManifestSchema2)
 	MediaTypeDockerList = string(types.DockerManifestList)

@@ -19,17 +19,6 @@ type Startup struct {
 	Entrypoint []string `json:",omitempty"` // gets the command as its arguments
 }
 
-// WithEnvScripts returns c wrapped so that it first sources DIR/*.sh inside the container, if its environment has
-// MUSTER_ENV_SCRIPTS=DIR. overrides are NAME=VALUE pairs that take precedence over the scripts.
-//
-// Deprecated: Use Startup.Wrap.
-func (c Command) WithEnvScripts(overrides []string) Command {
-	if Getenv(c.Env, ScriptsVariable) == "" {
-		return c
-	}
-	return (&Startup{Overrides: overrides}).Wrap(c)
-}
-
 // chooseShell runs the script in $0. Apptainer evaluates environment scripts with bash's syntax, so bash is preferred.
 const chooseShell = `for sh in /bin/bash /bin/sh; do [ -x $sh ] && exec $sh -c "$0" muster "$@"; done`
 

@@ -12,7 +12,7 @@ import (
 	"time"
 )
 
-func TestWithEnvScripts(t *testing.T) {
+func TestStartupSourcesEnvScripts(t *testing.T) {
 	dir := t.TempDir()
 	for name, script := range map[string]string{
 		"10.sh": `export A=image B=image LD_LIBRARY_PATH="${LD_LIBRARY_PATH:-/image}"`,
@@ -25,7 +25,8 @@ func TestWithEnvScripts(t *testing.T) {
 	c := Command{
 		Args: []string{"/bin/sh", "-c", `echo "$A|$B|$LD_LIBRARY_PATH|$0|$MUSTER_ENV_SCRIPTS"`, "two words"},
 		Env:  []string{"MUSTER_ENV_SCRIPTS=" + dir, "LD_LIBRARY_PATH=/drivers"},
-	}.WithEnvScripts([]string{"not.a.name=1", "B=$(user's)"})
+	}
+	c = (&Startup{Overrides: []string{"not.a.name=1", "B=$(user's)"}}).Wrap(c)
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
 	cmd := exec.CommandContext(ctx, c.Args[0], c.Args[1:]...)
@@ -40,7 +41,8 @@ func TestStartupExtendsPathWithoutScript(t *testing.T) {
 	c := Command{
 		Args: []string{"/bin/sh", "-c", `echo "$PATH"`},
 		Env:  []string{"MUSTER_ENV_SCRIPTS=" + t.TempDir(), "PATH=/bin", "SING_USER_DEFINED_PREPEND_PATH=/a", "SING_USER_DEFINED_APPEND_PATH=/z"},
-	}.WithEnvScripts(nil)
+	}
+	c = new(Startup).Wrap(c)
 	cmd := exec.CommandContext(t.Context(), c.Args[0], c.Args[1:]...)
 	cmd.Env = c.Env
 	if out, err := cmd.CombinedOutput(); err != nil || string(out) != "/a:/bin:/z\n" {
@@ -138,7 +140,8 @@ func TestScriptsGiveTheImagesValuesAndKeepTheDirectory(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
-		c := Command{Args: []string{"/usr/bin/env", "-0"}, Env: []string{"MUSTER_ENV_SCRIPTS=" + image + "/env", "SET=before"}}.WithEnvScripts(nil)
+		c := Command{Args: []string{"/usr/bin/env", "-0"}, Env: []string{"MUSTER_ENV_SCRIPTS=" + image + "/env", "SET=before"}}
+		c = new(Startup).Wrap(c)
 		withoutBash := append([]string{"/bin/sh", "-c", loader, "muster"}, c.Args[4:]...)
 		for _, args := range [][]string{c.Args, withoutBash} {
 			cmd := exec.CommandContext(t.Context(), args[0], args[1:]...)

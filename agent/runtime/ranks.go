@@ -132,13 +132,6 @@ type Ranks struct {
 	info    func() []byte
 }
 
-// AcceptRanks is AcceptRanksWhile with a rule that admits every process.
-//
-// Deprecated: Use AcceptRanksWhile.
-func AcceptRanks() (*Ranks, context.Context, error) {
-	return AcceptRanksWhile(func(int) bool { return true })
-}
-
 // AcceptRanksWhile starts accepting ranks in a process that Attach has started. The returned context ends when all ranks have
 // disconnected. The function admit decides whether a connecting process may use this server, and is never called concurrently.
 // Once admit has refused a process, that process and all later ones get a new server.

@@ -102,7 +102,7 @@ func testTree() (string, error) {
 
 // testFront is a small muster run: RUNTIME USER DIR FLAGS BINDS ENV -- CMD…
 func testFront(args []string) int {
-	o := Options{Runtime: args[0], ReadOnly: strings.Contains(args[3], "r"), Terminal: strings.Contains(args[3], "t"), WritableSize: 16 << 20}
+	o := Options{Runtime: args[0], Terminal: strings.Contains(args[3], "t"), WritableSize: 16 << 20}
 	for _, b := range strings.Fields(args[4]) {
 		bind, err := ParseBind(b)
 		if err != nil {
@@ -121,7 +121,11 @@ func testFront(args []string) int {
 	signals := make(chan os.Signal, 8)
 	Notify(signals)
 	signal.Notify(signals, unix.SIGTERM, unix.SIGINT, unix.SIGHUP)
-	code, err := s.Run(context.Background(), Command{Args: args[7:], Env: strings.Fields(args[5]), Dir: args[2], User: args[1]}, signals, func() {})
+	spec := Spec{
+		Root:    HoldOptions{Binds: o.Binds, ReadOnly: strings.Contains(args[3], "r")},
+		Command: Command{Args: args[7:], Env: strings.Fields(args[5]), Dir: args[2], User: args[1]},
+	}
+	code, err := s.RunSpec(context.Background(), spec, signals, func() {})
 	var c *CommandError
 	if errors.As(err, &c) {
 		fmt.Fprintln(os.Stderr, err)

@@ -39,12 +39,10 @@ func (e *CommandError) Error() string { return e.Text }
 type Options struct {
 	Name         string // of the image
 	Binds        []Bind
-	ReadOnly     bool  // the root cannot be written
 	WritableSize int64 // bytes of memory for what the command writes; 0 is half of the memory
 	Terminal     bool  // give the command a terminal of its own, joined to the caller's
 	Runtime      string
 	Context      string // SELinux context of the tree's files
-	Drivers      Drivers
 
 	// JobControl makes the command part of the caller's job, if the caller has a controlling terminal. RunSpec then
 	// handles the stop signals, and stops the calling process while the command is stopped.
@@ -163,14 +161,6 @@ func (s *Session) supervise(fork func() (*os.Process, error)) error {
 // Device is the descriptor of the mounted tree. The caller closes it.
 func (s *Session) Device() *os.File { return s.device }
 
-// Run is RunSpec with the Binds, ReadOnly and Drivers of the session's options.
-//
-// Deprecated: Use RunSpec.
-func (s *Session) Run(ctx context.Context, c Command, signals <-chan os.Signal, started func()) (int, error) {
-	root := HoldOptions{Binds: s.options.Binds, ReadOnly: s.options.ReadOnly, Drivers: s.options.Drivers}
-	return s.RunSpec(ctx, Spec{Root: root, Command: c}, signals, started)
-}
-
 // resolve prepares spec for the stage, whose view of the host has changed since it opened the binds of the options.
 func (s *Session) resolve(spec Spec) Spec {
 	root := spec.ResolveRoot()
@@ -187,7 +177,7 @@ func (s *Session) resolve(spec Spec) Spec {
 }
 
 // RunSpec runs the command of spec and returns its exit code, which is 128 + N if signal N has killed it. The settings in spec
-// replace the Binds, ReadOnly and Drivers of the session's options. Signals from the channel signals are forwarded to the
+// replace the Binds of the session's options. Signals from the channel signals are forwarded to the
 // command, except that SIGWINCH resizes the command's terminal if it has one.
 //
 // Cancelling ctx has an effect only until the command runs. At that point RunSpec calls the function started. From then on, the

@@ -37,7 +37,7 @@ type sharedActivity struct {
 	readErrors, lastReadError         atomic.Int64
 	readWaitMicros                    atomic.Int64
 	readWaits                         [len(readWaitBounds) + 1]atomic.Int64
-	lastDamage                        atomic.Int64 // Unix nanoseconds; see LastDamage
+	_                                 int64 // release 0.4.0 writes a time here
 }
 
 func activityAt(page []byte) *sharedActivity {

@@ -49,8 +49,8 @@ func TestDamagedSmallFileIsRemovedWhileInUse(t *testing.T) {
 		if err := later.Link(kind, "a", "b"); !errors.Is(err, fs.ErrNotExist) {
 			t.Errorf("%s: linking a damaged file: %v", kind, err)
 		}
-		if later.Has(kind, "a") || later.Has(kind, "b") || s.LastDamage() == 0 {
-			t.Errorf("%s: the damaged file is still there, or was not recorded", kind)
+		if later.Has(kind, "a") || later.Has(kind, "b") {
+			t.Errorf("%s: the damaged file is still there", kind)
 		}
 	}
 }
@@ -69,33 +69,6 @@ func TestSealWithoutExtendedAttributes(t *testing.T) {
 	flipBit(t, s.path(filesDir, "table", "a"), 10)
 	if has(openStore(t, s.Dir(), Options{}), KindTable, "a") {
 		t.Error("a damaged file was opened")
-	}
-}
-
-func TestLastDamageFindsOverwrittenMappedFiles(t *testing.T) {
-	s := openStore(t, t.TempDir(), Options{})
-	put(t, s, KindTable, "a", content(1, 5000))
-	if err := s.PutSpare(KindBacking, "b", 5, func(w io.Writer) error { _, err := io.WriteString(w, "hello"); return err }); err != nil {
-		t.Fatal(err)
-	}
-	f, err := s.Get(KindTable, "a")
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer f.Close()
-	last := s.LastDamage()
-	if last != 0 {
-		t.Fatalf("damage in an intact store: %d", last)
-	}
-	for _, path := range []string{f.Name(), s.path(filesDir, "backing", "b")} {
-		if err := os.WriteFile(path, []byte("hellO"), 0o600); err != nil {
-			t.Fatal(err)
-		}
-		now := s.LastDamage()
-		if now == last || s.LastDamage() != now {
-			t.Errorf("%s: damage must be noticed exactly once", path)
-		}
-		last = now
 	}
 }
 

@@ -123,7 +123,6 @@ func (s *Store) verify(f *os.File, kind Kind) error {
 
 func (s *Store) discard(f *os.File, cause error) {
 	s.log.Warn("muster: removing a damaged file from the cache", "path", f.Name(), "cause", cause)
-	s.noteDamage()
 	s.unlinkOpen(f)
 }
 
@@ -158,40 +157,4 @@ func (s *Store) checkSeal(f *os.File, kind Kind) error {
 		s.setSeal(f, current)
 	}
 	return nil
-}
-
-func (s *Store) noteDamage() {
-	s.withActivity(func(a *sharedActivity) { a.lastDamage.Store(time.Now().UnixNano()) })
-}
-
-// LastDamage verifies the files that mounts have mapped. It returns the time, in Unix nanoseconds, at which any process last found a
-// damaged file.
-//
-// Deprecated: Use VerifyUseLog. LastDamage misses a file that was damaged and then deleted.
-func (s *Store) LastDamage() (when int64) {
-	for _, kind := range []Kind{KindZtoc, KindTable, KindBacking} {
-		names, _ := os.ReadDir(s.path(filesDir, string(kind)))
-		for _, n := range names {
-			s.verifyMapped(kind, n.Name())
-		}
-	}
-	s.withActivity(func(a *sharedActivity) { when = a.lastDamage.Load() })
-	return when
-}
-
-func (s *Store) verifyMapped(kind Kind, key string) {
-	f, err := s.openSmall(kind, key)
-	if err != nil {
-		return
-	}
-	defer f.Close()
-	switch {
-	case kind != KindBacking:
-		if isInUse(f) {
-			_ = s.verify(f, kind)
-		}
-	case s.Has(kindStamp, key) && !s.stamped(f, key): // verifying it could take minutes
-		s.noteDamage()
-		_ = s.Delete(kindStamp, key)
-	}
 }

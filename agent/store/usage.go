@@ -7,7 +7,6 @@ import (
 	"os"
 	"sync"
 	"sync/atomic"
-	"time"
 	"unsafe"
 
 	"golang.org/x/sys/unix"
@@ -71,9 +70,7 @@ func restoreUsage(f *os.File) error {
 	if _, err := f.ReadAt(b, 0); err == nil && string(b[:len(usageMagic)]) == usageMagic {
 		return nil
 	}
-	b = emptyUsage()
-	activityAt(b).lastDamage.Store(time.Now().UnixNano()) // the record of earlier damage is lost
-	_, err := f.WriteAt(b, 0)
+	_, err := f.WriteAt(emptyUsage(), 0)
 	return err
 }
 

@@ -42,17 +42,7 @@ type Containerd struct {
 	ProxyOnly   bool   // register the snapshotter and leave the CRI alone
 }
 
-// Set is containerd's config.toml with what muster needs, and certs is the directory of hosts.toml files that it names then.
-func (c Containerd) Set(text string) (changed, certs string, notes []string, err error) {
-	texts, notes, err := c.SetAll([]string{text})
-	if err != nil {
-		return Undo(text), "", nil, err
-	}
-	certs, _ = c.certs(texts[0])
-	return texts[0], certs, notes, nil
-}
-
-// SetAll is Set for config.toml and the files that it imports, in the order in which containerd loads them.
+// SetAll adds what muster needs to config.toml and the files that it imports, in the order in which containerd loads them.
 func (c Containerd) SetAll(texts []string) (changed, notes []string, err error) {
 	for _, text := range texts {
 		changed = append(changed, Undo(text))
@@ -147,29 +137,10 @@ func (c Containerd) endpoints(config Config) (at int, settings []Setting) {
 	return at, settings
 }
 
-// Certs is the first directory of hosts.toml files that a config.toml names, or the usual one when it names none.
-func Certs(text string) (dir string, named bool) { return Containerd{}.certs(text) }
-
-func (c Containerd) certs(text string) (dir string, named bool) {
-	if config, err := c.Read([]string{text}); err == nil && config.CertsDirs() != nil {
-		return config.CertsDirs()[0], true
-	}
-	return CertsDir, false
-}
-
 // A Finding is something in a runtime's configuration that administrators should know of.
 type Finding struct {
 	Text, Remedy string
 	Harmless     bool
-}
-
-// Findings are what a containerd's config.toml says about its use of muster.
-func Findings(text string) []Finding {
-	config, err := Containerd{}.Read([]string{text})
-	if err != nil {
-		return []Finding{{Text: "config.toml cannot be read: " + err.Error(), Remedy: "correct it"}}
-	}
-	return config.Findings()
 }
 
 // Findings are what the configuration says about its use of muster.

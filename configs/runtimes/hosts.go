@@ -6,11 +6,8 @@ import (
 	"strings"
 )
 
-// Hosts is a hosts.toml with the mirror before all other hosts.
-func Hosts(text, mirror string) (string, error) { return HostsBeside(text, mirror, nil) }
-
-// HostsBeside is Hosts for a directory that has the named files. Where there is no hosts.toml, containerd takes the
-// registry's certificates from those, so a new hosts.toml names them.
+// HostsBeside returns a hosts.toml with the mirror before all other hosts, for a directory that has the named files. Where there is
+// no hosts.toml, containerd takes the registry's certificates from those, so a new hosts.toml names them.
 func HostsBeside(text, mirror string, neighbors []string) (string, error) {
 	if rest, ok := strings.CutPrefix(text, bom); ok {
 		out, err := HostsBeside(rest, mirror, neighbors)

@@ -86,7 +86,7 @@ func TestRevertWithoutRecord(t *testing.T) {
 }
 
 func TestMirrorIsFirstEndpoint(t *testing.T) {
-	got, _, _, err := withSnapshotter.Set("version = 2\n" + cri2 + ".registry.mirrors.'docker.io']\nendpoint = ['https://a']\n")
+	got, _, _, err := setOne(withSnapshotter, "version = 2\n"+cri2+".registry.mirrors.'docker.io']\nendpoint = ['https://a']\n")
 	want := map[string]any{
 		"docker.io": map[string]any{"endpoint": []any{"http://" + at, "https://a"}}, "*": map[string]any{"endpoint": []any{"http://" + at}},
 	}
@@ -97,7 +97,7 @@ func TestMirrorIsFirstEndpoint(t *testing.T) {
 
 func TestRevertHostsAfterRewrite(t *testing.T) {
 	for _, site := range []string{"", "server = 'https://r'\n[host.'https://m']\ncapabilities = ['pull']\n"} {
-		installed, _ := Hosts(site, at)
+		installed, _ := HostsBeside(site, at, nil)
 		if back, err := RevertHosts(rewritten(t, installed), at); err != nil || !sameValues(back, site) || (back == "") != (site == "") {
 			t.Errorf("%v: %q, was %q", err, back, site)
 		}

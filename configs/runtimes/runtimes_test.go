@@ -56,7 +56,7 @@ func TestContainerd(t *testing.T) {
 	for _, tt := range tests {
 		t.Run(tt.name, func(t *testing.T) {
 			c := Containerd{Version: tt.version, Socket: sock, Snapshotter: true, Root: "/var/lib/muster/state/containerd"}
-			got, certs, notes, err := c.Set(tt.text)
+			got, certs, notes, err := setOne(c, tt.text)
 			if err != nil || certs != tt.certs || len(notes) != tt.notes {
 				t.Fatalf("%q %q %v", certs, notes, err)
 			}
@@ -65,7 +65,7 @@ func TestContainerd(t *testing.T) {
 					t.Errorf("lacks %q:\n%s", w, got)
 				}
 			}
-			if again, _, _, err := c.Set(got); err != nil || again != got {
+			if again, _, _, err := setOne(c, got); err != nil || again != got {
 				t.Errorf("a second time: %v\n%s", err, again)
 			}
 			if config, err := c.Read([]string{got}); err != nil || len(config.Findings()) != 0 {
@@ -77,7 +77,7 @@ func TestContainerd(t *testing.T) {
 		})
 	}
 	for _, text := range []string{"version = 5\n", "version = ", "version = 2\nproxy_plugins = { muster = { type = 'x' } }\n"} {
-		if got, _, _, err := (Containerd{Socket: sock}).Set(text); err == nil || got != text {
+		if got, _, _, err := setOne(Containerd{Socket: sock}, text); err == nil || got != text {
 			t.Errorf("%q: %v\n%s", text, err, got)
 		}
 	}
@@ -164,8 +164,8 @@ func FuzzContainerd(f *testing.F) {
 			return
 		}
 		c := Containerd{Version: 3, Socket: sock, Snapshotter: true}
-		got, _, _, err := c.Set(text)
-		if again, _, _, _ := c.Set(got); Undo(got) != text || err == nil && again != got {
+		got, _, _, err := setOne(c, text)
+		if again, _, _, _ := setOne(c, got); Undo(got) != text || err == nil && again != got {
 			t.Errorf("%q became %q, then %q", text, got, again)
 		}
 	})
@@ -178,12 +178,20 @@ func TestFindings(t *testing.T) {
 		"version = 2\n[proxy_plugins.muster]\naddress = 'x'\n":                                                                           "does not use it",
 		"version = 2\n[proxy_plugins.muster]\naddress = 'x'\n[plugins.'io.containerd.grpc.v1.cri'.containerd]\nsnapshotter = 'muster'\n": "disable_snapshot_annotations",
 		"version = 3\n[plugins.'io.containerd.cri.v1.images']\nsnapshotter = 'muster'\n":                                                 "nothing can be pulled",
-		"version = 5\n": "version 5",
-		"version = ":    "cannot be read",
 	} {
-		if f := Findings(text); len(f) != 1 || !strings.Contains(f[0].Text, want) {
+		config, err := Containerd{}.Read([]string{text})
+		if err != nil {
+			t.Fatal(err)
+		}
+		if f := config.Findings(); len(f) != 1 || !strings.Contains(f[0].Text, want) {
 			t.Errorf("%s: %+v, want %q", text, f, want)
 		}
+	}
+	if _, err := (Containerd{}).Read([]string{"version = 5\n"}); err == nil || !strings.Contains(err.Error(), "version 5") {
+		t.Errorf("an unknown version: %v", err)
+	}
+	if _, err := (Containerd{}).Read([]string{"version = "}); err == nil {
+		t.Error("a syntax error was accepted")
 	}
 }
 
@@ -194,11 +202,11 @@ func TestHosts(t *testing.T) {
 		"server = \"https://r\"",
 		"server = \"https://r\"\n\n[host.\"https://m\"]\n  capabilities = [\"pull\"]\n",
 	} {
-		got, err := Hosts(text, at)
+		got, err := HostsBeside(text, at, nil)
 		if err != nil {
 			t.Fatal(err)
 		}
-		if again, err := Hosts(got, at); err != nil || again != got {
+		if again, err := HostsBeside(got, at, nil); err != nil || again != got {
 			t.Errorf("a second time: %v\n%s", err, again)
 		}
 		if m := strings.Index(got, "https://m"); m >= 0 && m < strings.Index(got, at) {
@@ -212,7 +220,7 @@ func TestHosts(t *testing.T) {
 	if err != nil || !strings.Contains(got, `ca = ["ca.crt"]`) || !strings.Contains(got, `client = [["me.cert", "me.key"]]`) || Undo(got) != "" {
 		t.Errorf("beside certificates: %v\n%s", err, got)
 	}
-	if _, err := Hosts("host = 3\n", at); err == nil {
+	if _, err := HostsBeside("host = 3\n", at, nil); err == nil {
 		t.Error("a host that is none")
 	}
 }
@@ -249,4 +257,18 @@ func TestDocker(t *testing.T) {
 			t.Errorf("%s: %v", got, err)
 		}
 	}
+}
+
+// setOne edits a config.toml without imports, and also returns the directory of hosts.toml files that it names then.
+func setOne(c Containerd, text string) (changed, certs string, notes []string, err error) {
+	texts, notes, err := c.SetAll([]string{text})
+	if err != nil {
+		return Undo(text), "", nil, err
+	}
+	certs = CertsDir
+	config, err := c.Read(texts)
+	if err == nil && config.CertsDirs() != nil {
+		certs = config.CertsDirs()[0]
+	}
+	return texts[0], certs, notes, nil
 }

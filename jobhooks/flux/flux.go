@@ -8,7 +8,6 @@ import (
 	"strconv"
 	"strings"
 
-	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/jobhooks"
 	"github.com/muster-hpc/muster/jobhooks/hostlist"
 )
@@ -162,21 +161,6 @@ func Hook(env func(string) string) (jobhooks.Job, error) {
 	}
 	j.UID = uint32(uid)
 	return j, nil
-}
-
-// Want adds to a job what its user asked for, checked; parse says whether a reference is one. It fails with ErrNoImage or ErrImage.
-func Want(j *jobhooks.Job, a Ask, parse func(string) error) (err error) {
-	j.Image = a.Image
-	if a.Image == "" && (a.Bind != "" || a.Ready != "") {
-		return fmt.Errorf("%w: muster.bind or muster.ready without muster.image", jobhooks.ErrImage)
-	}
-	if a.Image == "" || a.Image == NoImage {
-		return jobhooks.ErrNoImage
-	}
-	if j.Ready, err = control.ParseReady(a.Ready); err != nil {
-		return fmt.Errorf("%w: %w", jobhooks.ErrImage, err)
-	}
-	return jobhooks.CheckImage(a.Image, parse)
 }
 
 // Tell says a verdict on a job: what to run (after "flux"), and the exit code of the prolog. Only a broken node fails: Flux drains it, and fails

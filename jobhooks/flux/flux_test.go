@@ -12,7 +12,6 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/jobhooks"
 	"github.com/muster-hpc/muster/jobhooks/flux"
 )
@@ -38,8 +37,6 @@ func read(t *testing.T, name string) string {
 	}
 	return string(b)
 }
-
-func anything(string) error { return nil }
 
 func TestID(t *testing.T) {
 	for s, want := range map[string]flux.ID{
@@ -86,58 +83,43 @@ func spec(t *testing.T, system, option string) (s flux.Spec) {
 }
 
 func TestPrologsJob(t *testing.T) {
+	j, err := flux.Hook(captured(t, "prolog", nil))
+	if err != nil {
+		t.Fatal(err)
+	}
+	var r flux.Resources
+	if err := json.Unmarshal([]byte(read(t, "R.json")), &r); err != nil {
+		t.Fatal(err)
+	}
+	if err := flux.Place(&j, r, 1); err != nil {
+		t.Fatal(err)
+	}
+	want := jobhooks.Job{Scheduler: "flux", ID: "fmMLvsgj", Hosts: []string{"node1", "node2", "node3"}, Here: "node2"}
+	if fmt.Sprint(j) != fmt.Sprint(want) {
+		t.Errorf("%+v, want %+v", j, want)
+	}
+	if j.Stage() != "flux-fmMLvsgj" || j.Speaks() {
+		t.Errorf("stage %s, speaks %v", j.Stage(), j.Speaks())
+	}
+}
+
+func TestOptionsOfACapturedJobspec(t *testing.T) {
 	for _, x := range []struct {
 		name, system, option string
-		image                string
-		ready                control.Ready
+		want                 map[string]string
 		err                  error
 	}{
-		{"an attribute", `{"image":"reg.example/app:v2"}`, ``, "reg.example/app:v2", control.Mounted, nil},
-		{"the shell's option", ``, `{"image":"a/b:1","ready":"warm"}`, "a/b:1", control.Warm, nil},
-		{"the option wins", `{"image":"a/b:1","ready":"warm"}`, `{"image":"a/b:2"}`, "a/b:2", control.Warm, nil},
-		{"none", ``, ``, "", "", jobhooks.ErrNoImage},
-		{"on the host all the same", `{"image":"a/b:1"}`, `{"image":"none"}`, "", "", jobhooks.ErrNoImage},
-		{"a shell's words", `{"image":"a$(reboot)"}`, ``, "", "", jobhooks.ErrImage},
-		{"two lines", `{"image":"a\nb"}`, ``, "", "", jobhooks.ErrImage},
-		{"a layout of the host", `{"image":"oci:/root/secret"}`, ``, "", "", jobhooks.ErrImage},
-		{"a number", `{"image":12}`, ``, "", "", jobhooks.ErrImage},
-		{"-o muster=REF", ``, `"a/b:1"`, "", "", jobhooks.ErrImage},
-		{"binds of nothing", ``, `{"bind":"/data"}`, "", "", jobhooks.ErrImage},
-		{"no such readiness", ``, `{"image":"a/b:1","ready":"soon"}`, "", "", jobhooks.ErrImage},
+		{"an attribute", `{"image":"reg.example/app:v2"}`, ``, map[string]string{"image": "reg.example/app:v2"}, nil},
+		{"the shell's option", ``, `{"image":"a/b:1","ready":"warm"}`, map[string]string{"image": "a/b:1", "ready": "warm"}, nil},
+		{"the option wins", `{"image":"a/b:1","ready":"warm"}`, `{"image":"a/b:2"}`, map[string]string{"image": "a/b:2", "ready": "warm"}, nil},
+		{"none", ``, ``, nil, nil},
+		{"a number", `{"image":12}`, ``, nil, jobhooks.ErrImage},
+		{"-o muster=REF", ``, `"a/b:1"`, nil, jobhooks.ErrImage},
 	} {
-		t.Run(x.name, func(t *testing.T) {
-			j, err := flux.Hook(captured(t, "prolog", nil))
-			if err != nil {
-				t.Fatal(err)
-			}
-			var r flux.Resources
-			if err := json.Unmarshal([]byte(read(t, "R.json")), &r); err != nil {
-				t.Fatal(err)
-			}
-			if err := flux.Place(&j, r, 1); err != nil {
-				t.Fatal(err)
-			}
-			s := spec(t, x.system, x.option)
-			a, err := s.Ask()
-			if err == nil {
-				err = flux.Want(&j, a, anything)
-			}
-			if !errors.Is(err, x.err) {
-				t.Fatalf("%v, want %v", err, x.err)
-			}
-			if err != nil {
-				return
-			}
-			want := jobhooks.Job{
-				Scheduler: "flux", ID: "fmMLvsgj", Image: x.image, Ready: x.ready, Hosts: []string{"node1", "node2", "node3"}, Here: "node2",
-			}
-			if fmt.Sprint(j) != fmt.Sprint(want) {
-				t.Errorf("%+v, want %+v", j, want)
-			}
-			if j.Stage() != "flux-fmMLvsgj" || j.Speaks() {
-				t.Errorf("stage %s, speaks %v", j.Stage(), j.Speaks())
-			}
-		})
+		s := spec(t, x.system, x.option)
+		if got, err := s.Options(); !errors.Is(err, x.err) || !maps.Equal(got, x.want) {
+			t.Errorf("%s: %v, %v; want %v, %v", x.name, got, err, x.want, x.err)
+		}
 	}
 }
 
@@ -195,38 +177,34 @@ func TestTell(t *testing.T) {
 	}
 }
 
-// TestShells: what a job's shell starts, and what it starts it in.
+// TestShells: the job whose tasks a shell starts, and on which node.
 func TestShells(t *testing.T) {
 	batch := `{"jobid":1688375132160,"rank":1,"jobspec":{"tasks":[{"command":["flux","broker","{{tmpdir}}/script"]}],"attributes":{"system":{"muster":{"image":"a/b:1"}}}},` +
 		`"R":{"execution":{"R_lite":[{"rank":"4-5"}],"nodelist":["node[5-6]"]}}}`
 	within := `{"jobid":5,"rank":0,"jobspec":{"tasks":[{"command":["hostname"]}],"attributes":{"system":{"environment":{"HOME":"/home/ada"},"shell":{"options":%s}}}},` +
 		`"R":{"execution":{"R_lite":[{"rank":"0"}],"nodelist":["node5"]}}}`
-	plain, none, other := fmt.Sprintf(within, "{}"), fmt.Sprintf(within, `{"muster":{"image":"none"}}`), fmt.Sprintf(within, `{"muster":{"image":"c:2","bind":"/x"}}`)
-	brokers := map[string]string{flux.VarJob: "flux-fmMLvsgj", flux.VarImage: "a/b:1", flux.VarBind: "/data", flux.VarReady: "warm"}
+	plain := fmt.Sprintf(within, "{}")
 	for _, x := range []struct {
 		name, info string
 		env        map[string]string
-		want       string // stage, image, readiness, binds, here
+		want       string // stage, here
 		err        error
 	}{
-		{"as a shell of Flux 0.88 said it", read(t, "shell.json"), nil, "flux-f74wDefWF reg.example/app:v2 mounted  node4", nil},
-		{"flux batch", batch, nil, "flux-fmMLvsgj a/b:1 mounted  node6", nil},
-		{"flux run within", plain, brokers, "flux-fmMLvsgj a/b:1 warm /data node5", nil},
-		{"another image within", other, brokers, "flux-fmMLvsgj c:2 mounted /x node5", nil},
-		{"on the host within", none, brokers, "", jobhooks.ErrNoImage},
-		{"no image at all", plain, nil, "", jobhooks.ErrNoImage},
-		{"a Flux within a Slurm job", plain, map[string]string{flux.VarJob: "slurm-12", flux.VarImage: "a"}, "slurm-12 a mounted  node5", nil},
+		{"as a shell of Flux 0.88 said it", read(t, "shell.json"), nil, "flux-f74wDefWF node4", nil},
+		{"flux batch", batch, nil, "flux-fmMLvsgj node6", nil},
+		{"flux run within", plain, map[string]string{flux.VarJob: "flux-fmMLvsgj"}, "flux-fmMLvsgj node5", nil},
+		{"a Flux within a Slurm job", plain, map[string]string{flux.VarJob: "slurm-12"}, "slurm-12 node5", nil},
 		{"a stage that is a path", plain, map[string]string{flux.VarJob: "flux-../../etc", flux.VarImage: "a"}, "", jobhooks.ErrEnvironment},
 	} {
 		s, err := flux.ParseShell([]byte(x.info))
 		if err != nil {
 			t.Fatal(err)
 		}
-		j, a, err := s.Wants(func(k string) string { return x.env[k] }, anything)
+		j, err := s.Place(func(k string) string { return x.env[k] })
 		if !errors.Is(err, x.err) {
 			t.Errorf("%s: %v, want %v", x.name, err, x.err)
 		}
-		if got := strings.Join([]string{j.Stage(), j.Image, string(j.Ready), a.Bind, j.Here}, " "); err == nil && got != x.want {
+		if got := j.Stage() + " " + j.Here; err == nil && got != x.want {
 			t.Errorf("%s: %q, want %q", x.name, got, x.want)
 		}
 		if s.Spec.Instance() != (x.name == "flux batch") {

@@ -44,25 +44,3 @@ func (s *Shell) Place(instance func(string) string) (j jobhooks.Job, err error) 
 	j.Hosts, j.Here, err = s.R.hosts(s.Rank)
 	return j, err
 }
-
-// Wants is like Place, but also fills in the image, bind mounts and readiness that the job sets or inherits from the Flux instance.
-//
-// Deprecated: Use Place and Spec.Options, which know all container options.
-func (s *Shell) Wants(instance func(string) string, parse func(string) error) (j jobhooks.Job, a Ask, err error) {
-	if j, err = s.Place(instance); err != nil {
-		return j, a, err
-	}
-	if a, err = s.Spec.Ask(); err != nil {
-		return j, a, err
-	}
-	if instance(VarJob) != "" {
-		if a.Image == "" {
-			a.Image = instance(VarImage)
-			a.Ready = instance(VarReady)
-		}
-		if a.Bind == "" && a.Image != "" {
-			a.Bind = instance(VarBind)
-		}
-	}
-	return j, a, Want(&j, a, parse)
-}

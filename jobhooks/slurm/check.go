@@ -13,11 +13,6 @@ import (
 
 const reinstall = "run 'muster install slurm' (--dry-run shows the changes)"
 
-// Check is Cluster.Check for an unknown version of Slurm.
-func Check(conf, plugstack string, runs func(path string) error, read func(path string) ([]byte, error)) (found jobhooks.Findings) {
-	return Cluster{Conf: conf, Plugstack: plugstack}.Check(runs, read)
-}
-
 // Check examines the configuration as a node sees it. runs says why a program cannot be executed, read reads a file.
 func (c Cluster) Check(runs func(path string) error, read func(path string) ([]byte, error)) jobhooks.Findings {
 	k := checker{Cluster: c, runs: runs, read: read}

@@ -143,11 +143,3 @@ func Split(conf string) (site, ours string, err error) {
 	}
 	return before + after, strings.ReplaceAll(rest[:to[0]], "\r\n", "\n"), nil
 }
-
-// Remove returns conf without muster's block.
-//
-// Deprecated: Use Split.
-func Remove(conf string) (string, error) {
-	site, _, err := Split(conf)
-	return site, err
-}

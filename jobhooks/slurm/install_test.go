@@ -15,9 +15,15 @@ import (
 
 var site = slurm.Site{Muster: "/opt/it's/muster", Jobs: "/run/muster/jobs", Hooks: "/opt/hooks", Plugin: "/opt/spank_muster.so"}
 
+// withKeys returns conf with muster's block, and the notes for the administrator.
+func withKeys(conf string) (string, []string) {
+	p := slurm.Site{}.Plan(slurm.Cluster{Conf: conf}, site.Keys())
+	return slurm.AddLines(conf, p.Conf), p.Notes
+}
+
 func TestInstallLeavesWhatItFound(t *testing.T) {
 	for _, conf := range []string{"", "ClusterName=x\n", "ClusterName=x", "Prolog=/site/prolog\nPrologFlags=Alloc\nPrologEpilogTimeout=7\n"} {
-		with, notes := slurm.Add(conf, []byte(conf), site.Keys())
+		with, notes := withKeys(conf)
 		if slurm.Setting([]byte(with), "Epilog") != "/opt/hooks/epilog" {
 			t.Errorf("no Epilog in %q", with)
 		}
@@ -33,11 +39,11 @@ func TestInstallLeavesWhatItFound(t *testing.T) {
 			if conf == "ClusterName=x" && after != "" {
 				want = conf + "\n" + after
 			}
-			if without, err := slurm.Remove(with + after); err != nil || without != want {
+			if without, _, err := slurm.Split(with + after); err != nil || without != want {
 				t.Errorf("%q became %q, %v", conf+after, without, err)
 			}
 		}
-		if without, err := slurm.Remove(strings.Replace(with, "# muster: end\n", "Site=1\n", 1)); err == nil || !strings.Contains(without, "Site=1") {
+		if without, _, err := slurm.Split(strings.Replace(with, "# muster: end\n", "Site=1\n", 1)); err == nil || !strings.Contains(without, "Site=1") {
 			t.Errorf("without the end of our block: %q, %v", without, err)
 		}
 	}
@@ -138,7 +144,7 @@ func TestScripts(t *testing.T) {
 }
 
 func TestCheck(t *testing.T) {
-	conf, _ := slurm.Add("", nil, site.Keys())
+	conf, _ := withKeys("")
 	stack := slurm.AddLines("", site.PluginLine()+"\n")
 	fine := func(string) error { return nil }
 	gone := func(p string) error { return fmt.Errorf("%s is not there", p) }
@@ -175,7 +181,7 @@ func TestCheck(t *testing.T) {
 		if x.want != "" {
 			want = strings.Split(x.want, "|")
 		}
-		got := slurm.Check(x.conf, x.stack, x.runs, x.read)
+		got := slurm.Cluster{Conf: x.conf, Plugstack: x.stack}.Check(x.runs, x.read)
 		if len(got) != len(want) {
 			t.Errorf("%s: %+v, want %q", x.name, got, want)
 			continue

@@ -104,12 +104,3 @@ func (s Site) LauncherFiles(c Cluster) []string {
 	}
 	return slices.DeleteFunc(paths, func(p string) bool { return p == "" })
 }
-
-// Add appends a block with the given keys to conf, regardless of Slurm's version. The parameter whole holds conf together with its
-// included files. Keys that the site has already set are left unchanged, and the returned notes say what to do about each.
-//
-// Deprecated: Use Site.Plan and AddLines, which take Slurm's version into account.
-func Add(conf string, whole []byte, keys []Key) (changed string, notes []string) {
-	p := Site{}.Plan(Cluster{Conf: string(whole)}, keys)
-	return AddLines(conf, p.Conf), p.Notes
-}

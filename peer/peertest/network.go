@@ -257,34 +257,6 @@ func TestNetwork(t *testing.T, pair func(t *testing.T) Pair) {
 			}
 		}
 	})
-	t.Run("drop", func(t *testing.T) {
-		shelf := &Shelf{}
-		d := ztoc.DigestOf(content)
-		shelf.Promise(d, func(peer.Asker, ztoc.Range) bool { return true })
-		srv, a, c, ctx := start(t, shelf)
-		s := open(t, ctx, c, a)
-		id := want(t, s, d, span(0, size))
-		if e, err := s.Next(); err != nil || e.Kind != peer.Waiting {
-			t.Fatalf("%+v, %v; want Waiting", e, err)
-		}
-		if err := s.Drop(id, []ztoc.Range{span(0, 2*piece), span(2*piece+1, size)}); err != nil {
-			t.Fatal(err)
-		}
-		// Frames are read in order: once this is refused, the drop has been seen.
-		if _, _, _, err := Take(s, want(t, s, ztoc.DigestOf(nil), span(0, 1)), size); !errors.Is(err, peer.ErrNotHere) {
-			t.Fatalf("%v, want ErrNotHere", err)
-		}
-		shelf.Write(d, 0, content)
-		_, got, missing, err := Take(s, id, size)
-		if err != nil {
-			t.Error(err)
-		}
-		same(t, "got what was not dropped", got, []ztoc.Range{ztoc.Piece(2).Range(size)})
-		same(t, "missing", missing, nil)
-		if n := srv.Stats().Pieces; n != 0 {
-			t.Errorf("%d pieces are still wanted", n)
-		}
-	})
 	t.Run("not here", func(t *testing.T) {
 		_, a, c, ctx := start(t, peer.NotHere{})
 		s := open(t, ctx, c, a)

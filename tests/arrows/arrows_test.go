@@ -23,7 +23,6 @@ var allowed = map[string]struct {
 }{
 	"ztoc/inflate":          {nil, "the decoder is arithmetic over bytes: it knows neither our words nor files"},
 	"internal/multisha":     {nil, "kernels for SHA-256 know bytes only"},
-	"ztoc/twosum":           {[]string{"internal/multisha"}, "it exports one function of multisha"},
 	"ztoc":                  {[]string{"internal/multisha", "ztoc/inflate"}, "ztoc holds the words everybody says; it imports nothing of ours but its decoder and its sums"},
 	"lazyfs/tree":           {[]string{"ztoc"}, "the table knows nothing of FUSE, stores or networks"},
 	"lazyfs/squash":         {[]string{"lazyfs/tree"}, "a file format is arithmetic over a table: it reads no layer and no file"},

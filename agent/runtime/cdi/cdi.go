@@ -48,24 +48,6 @@ var (
 	ErrUnsupported = errors.New("not supported by muster")
 )
 
-// Find returns the edits for devices. It refuses devices with hooks or groups, which only Registry.Resolve can return.
-//
-// Deprecated: Use Load and Registry.Resolve.
-func Find(dirs []string, devices []string) (Edits, error) {
-	if len(devices) == 0 {
-		return Edits{}, nil
-	}
-	r, err := Load(dirs)
-	if err != nil {
-		return Edits{}, err
-	}
-	in, err := r.Resolve(devices)
-	if err == nil && len(in.Hooks)+len(in.Groups) > 0 {
-		err = fmt.Errorf("%w: hooks and additionalGids need Registry.Resolve", ErrUnsupported)
-	}
-	return in.Edits, err
-}
-
 // Resolve returns what devices need. The common edits of a specification come once, before those of its devices.
 func (r *Registry) Resolve(devices []string) (in Injection, err error) {
 	applied := map[*specs.ContainerEdits]bool{}

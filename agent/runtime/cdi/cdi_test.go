@@ -24,7 +24,15 @@ devices:
     containerEdits: {deviceNodes: [{path: /dev/gpu1, hostPath: /dev/other1}]}
 `
 
-func TestFind(t *testing.T) {
+func resolve(dirs, devices []string) (cdi.Injection, error) {
+	r, err := cdi.Load(dirs)
+	if err != nil {
+		return cdi.Injection{}, err
+	}
+	return r.Resolve(devices)
+}
+
+func TestResolve(t *testing.T) {
 	static, dynamic := t.TempDir(), t.TempDir()
 	write := func(dir, name, text string) {
 		t.Helper()
@@ -52,8 +60,6 @@ func TestFind(t *testing.T) {
 		{``, "vendor.example/gpu=2", "", cdi.ErrNotFound},
 		{``, "gpu", "", cdi.ErrNotFound},
 		{``, "vendor.example/fpga=0", "", cdi.ErrNoKind},
-		{`{"hooks":[{"hookName":"createContainer","path":"/usr/bin/x"}]}`, "x/y=a", "", cdi.ErrUnsupported},
-		{`{"additionalGids":[5]}`, "x/y=a", "", cdi.ErrUnsupported},
 		{`{"intelRdt":{"closID":"x"}}`, "x/y=a", "", cdi.ErrUnsupported},
 		{`{"mounts":[{"hostPath":"proc","containerPath":"/p","type":"proc"}]}`, "x/y=a", "", cdi.ErrUnsupported},
 	} {
@@ -61,21 +67,23 @@ func TestFind(t *testing.T) {
 		if x.edits != "" {
 			write(dynamic, "xy.json", one(x.edits))
 		}
-		e, err := cdi.Find(dirs, strings.Split(x.ask, ","))
+		e, err := resolve(dirs, strings.Split(x.ask, ","))
 		if !errors.Is(err, x.err) {
 			t.Errorf("%s: %v, want %v", x.ask, err, x.err)
 		}
-		if got := fmt.Sprint(e); err == nil && got != x.want {
+		if got := fmt.Sprint(e.Edits); err == nil && got != x.want {
 			t.Errorf("%s: %s, want %s", x.ask, got, x.want)
 		}
 	}
+	withHookAndGroup := one(`{"hooks":[{"hookName":"createContainer","path":"/usr/bin/x"}],"additionalGids":[5]}`)
+	write(dynamic, "xy.json", strings.Replace(withHookAndGroup, "0.6.0", "0.7.0", 1))
+	if e, err := resolve(dirs, []string{"x/y=a"}); err != nil || len(e.Hooks) != 1 || fmt.Sprint(e.Groups) != "[5]" {
+		t.Errorf("a hook and a group: %+v, %v", e, err)
+	}
 	for _, edits := range []string{`{"mounts":[{"hostPath":"etc","containerPath":"/x"}]}`, `{"deviceNodes":[{"path":"/"}]}`, `{"env":["=1"]}`, `[`} {
 		write(dynamic, "xy.json", one(edits))
-		if e, err := cdi.Find(dirs, []string{"x/y=a"}); err == nil {
+		if e, err := resolve(dirs, []string{"x/y=a"}); err == nil {
 			t.Errorf("%s: %+v", edits, e)
 		}
-	}
-	if e, err := cdi.Find(dirs, nil); err != nil || len(e.Env) > 0 { // a damaged file bothers who asks for devices only
-		t.Errorf("%+v, %v", e, err)
 	}
 }

@@ -252,7 +252,6 @@ static void client_export(spank_t sp)
 	unsetenv(STEP_OPTIONS);
 	unsetenv(HANDLED);
 	unsetenv("MUSTER_STEP_IMAGE");
-	unsetenv("MUSTER_STEP_OWN");
 	if (spank_context() == S_CTX_LOCAL)
 		export_step(inherited, own, differ);
 }

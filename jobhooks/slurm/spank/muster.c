@@ -117,8 +117,6 @@ static void read_request(void)
 	append(job_options, task_getenv(JOB_OPTIONS));
 	if (!is_script())
 		append(step_options, task_getenv(STEP_OPTIONS));
-	if (!is_script() && !*step_options && !strcmp(task_getenv("MUSTER_STEP_OWN"), "1")) // from an older plug-in
-		append(step_options, replayed);
 	if (!*job_options && !*step_options)
 		append(job_options, replayed);
 	if (!request_image(step_options)) // --export can set these on the nodes only

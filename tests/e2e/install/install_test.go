@@ -37,7 +37,7 @@ func TestARM64(t *testing.T) {
 	if runtime.GOARCH == "arm64" {
 		t.Skip("these tests run natively here")
 	}
-	command := []string{"go", "test", "-count=1", "-exec=qemu-aarch64", "./internal/multisha", "./ztoc/inflate", "./ztoc/twosum"}
+	command := []string{"go", "test", "-count=1", "-exec=qemu-aarch64", "./internal/multisha", "./ztoc/inflate"}
 	if !long {
 		command = append(command, "-skip=^Test(Cores.*|Reader|Write)$") // these take minutes under emulation
 	}

@@ -195,7 +195,6 @@ func fetchAll(r *io.SectionReader) error {
 // Reframe writes the seekable blob of a layer without seek points to w, and returns its index. The same layer gives
 // the same blob, but only with the same version of the zstd encoder.
 func (b Builder) Reframe(w io.Writer, l origin.Descriptor, layer io.Reader) (*ztoc.Ztoc, error) {
-	b.Tool += derivedMark
 	z, _, err := ztoc.Derive(layer, w, b.options(l))
 	return z, err
 }

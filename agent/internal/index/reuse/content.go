@@ -39,19 +39,3 @@ func (l Layer) matchedRanges() (list []ztoc.Range) {
 	}
 	return list
 }
-
-// NamedBy reports whether s has a digest for all file content that l reads from donors. That is true of what Make returns
-// for s, but release 0.1.0 also matched files that had none.
-func (l Layer) NamedBy(s Source) bool {
-	files, ok := fileRanges(s.Index)
-	if !ok {
-		return false
-	}
-	var named []ztoc.Range
-	for _, f := range s.Digests {
-		named = append(named, f.Range)
-	}
-	reused, _ := interval.Split(files, l.matchedRanges())
-	_, unnamed := interval.Split(reused, named)
-	return len(unnamed) == 0
-}

@@ -3,10 +3,8 @@ package catalog
 import (
 	"cmp"
 	"context"
-	"errors"
 	"fmt"
 	"slices"
-	"sync/atomic"
 
 	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/internal/index/layerindex"
@@ -46,25 +44,20 @@ func (c *Catalog) handleVersions(_ context.Context, _ string, q versionsRequest)
 }
 
 // Versions asks this node, the job's and some others what they have of ref's repository. With patient, it waits for the
-// job's nodes as long as for holders. upgraded is false if one of the job's nodes is too old to reuse files.
-func (s *Search) Versions(ctx context.Context, ref origin.Reference, patient bool) (nodes reuse.Nodes, upgraded bool) {
-	nodes = reuse.Nodes{{Name: s.c.Node.Name, InJob: true, Versions: s.c.versions(ref, s.job.Platform)}}
+// job's nodes as long as for holders.
+func (s *Search) Versions(ctx context.Context, ref origin.Reference, patient bool) reuse.Nodes {
+	nodes := reuse.Nodes{{Name: s.c.Node.Name, InJob: true, Versions: s.c.versions(ref, s.job.Platform)}}
 	holders, guesses := s.holders(ctx, perKey, repositoryKey(ref)), s.job.Hosts
 	if patient {
 		holders, guesses = slices.Concat(guesses, holders), nil
 	}
-	var old atomic.Bool
 	for _, a := range pollWith(ctx, s, holders, guesses, func(ctx context.Context, h peer.Host) ([]reuse.Version, error) {
-		list, err := cluster.Ask(ctx, s.c.Node, h, versionsRPC, versionsRequest{ref.String(), s.job.Platform})
-		if errors.Is(err, peer.ErrUnknown) && s.inJob(h.Name) {
-			old.Store(true)
-		}
-		return list, err
+		return cluster.Ask(ctx, s.c.Node, h, versionsRPC, versionsRequest{ref.String(), s.job.Platform})
 	}) {
 		invalid := func(v reuse.Version) bool { _, err := ztoc.ParseDigest(string(v.Digest)); return err != nil }
 		nodes = append(nodes, reuse.Node{Name: a.from.Name, InJob: s.inJob(a.from.Name), Versions: slices.DeleteFunc(a.value, invalid)})
 	}
-	return nodes, !old.Load()
+	return nodes
 }
 
 func (s *Search) inJob(node string) bool {

@@ -35,7 +35,7 @@ type earlierSearch struct {
 
 	applies  bool  // every layer has an index
 	layers   []int // see candidates
-	versions func() (_ reuse.Nodes, upgraded bool)
+	versions func() reuse.Nodes
 	nodes    reuse.Nodes // its result, set by use
 
 	mu       sync.Mutex
@@ -55,7 +55,7 @@ func (r *Resolver) searchEarlier(ctx context.Context, q Request, found *image.Su
 	if e.applies && !found.Offline && !q.Pulled {
 		e.layers = e.candidates()
 	}
-	e.versions = await.OnceValues(func() (reuse.Nodes, bool) { return search.Versions(ctx, found.Image.Ref, len(e.layers) > 0) })
+	e.versions = await.OnceValue(func() reuse.Nodes { return search.Versions(ctx, found.Image.Ref, len(e.layers) > 0) })
 	if len(e.layers) > 0 {
 		go panics.Log(func() { e.versions() })
 	}
@@ -73,11 +73,10 @@ func (e *earlierSearch) use(ctx context.Context) (d donation) {
 	case len(e.layers) == 0 && e.found.Profile != nil:
 		return donation{}
 	}
-	nodes, upgraded := e.versions()
-	e.nodes = nodes
+	e.nodes = e.versions()
 	ctx, cancel := context.WithTimeout(ctx, earlierTimeout*e.r.Node.Timeout)
 	defer cancel()
-	if upgraded && len(e.layers) > 0 { // older agents would make a plan of their own, and pull the image again
+	if len(e.layers) > 0 {
 		d = e.donation(ctx, e.layers)
 	}
 	if e.found.Profile == nil {

@@ -107,12 +107,6 @@ func (m Realm) Join(ctx context.Context, issuer, name string) (*peer.Issued, err
 	var last error
 	for wait := 100 * time.Millisecond; ; wait = min(2*wait, 5*time.Second) {
 		issued, err := m.join(ctx, Addr(issuer), name)
-		if errors.Is(err, peer.ErrDenied) && m.SlurmKey != "" { // issuers up to 0.3.0 accept only MUNGE
-			issued, mungeErr := Realm{Munge: m.Munge}.join(ctx, Addr(issuer), name)
-			if mungeErr == nil {
-				return issued, nil
-			}
-		}
 		if err == nil || errors.Is(err, peer.ErrDenied) {
 			return issued, err
 		}

@@ -28,9 +28,6 @@ const (
 	maxRevokedList = 16 << 20
 )
 
-// errNoList is the answer of an issuer up to 0.3.0, which logs a warning for each such request.
-var errNoList = errors.New("the issuer does not support revocation")
-
 // Revoke shuts out nodes in the CA's directory, or with undo lets them get new certificates.
 func Revoke(caDir string, nodes []string, undo bool) error {
 	key, err := os.Open(filepath.Join(caDir, peer.CAKeyFile))
@@ -62,16 +59,12 @@ func Revoke(caDir string, nodes []string, undo bool) error {
 func FollowRevoked(ctx context.Context, issuer, keys string, reload func() error) {
 	var wasFailing bool
 	for ctx.Err() == nil {
-		wait := revokedEvery + rand.N(revokedEvery)
 		err := updateRevoked(ctx, issuer, keys, reload)
 		if err != nil && !wasFailing && ctx.Err() == nil {
 			slog.Warn("cannot update the list of revoked certificates", "cause", err)
 		}
-		if errors.Is(err, errNoList) {
-			wait *= 10
-		}
 		wasFailing = err != nil
-		_ = await.Sleep(ctx, wait)
+		_ = await.Sleep(ctx, revokedEvery+rand.N(revokedEvery))
 	}
 }
 
@@ -118,8 +111,6 @@ func fetchRevoked(ctx context.Context, issuer, keys string) (none revocation.Lis
 	switch {
 	case err != nil:
 		return none, err
-	case resp.StatusCode == http.StatusForbidden:
-		return none, errNoList
 	case resp.StatusCode != http.StatusOK:
 		return none, fmt.Errorf("issuer %s: %s", issuer, resp.Status)
 	}
@@ -131,9 +122,6 @@ func CheckIssuer(ctx context.Context, issuer, keys string) error {
 	ctx, cancel := context.WithTimeout(ctx, 5*time.Second)
 	defer cancel()
 	_, err := fetchRevoked(ctx, issuer, keys)
-	if errors.Is(err, errNoList) { // an earlier release
-		return nil
-	}
 	return err
 }
 

@@ -18,7 +18,6 @@ import (
 	"github.com/muster-hpc/muster/cmd/muster/internal/container/shareddirs"
 	"github.com/muster-hpc/muster/jobhooks"
 	"github.com/muster-hpc/muster/jobhooks/flux"
-	"github.com/muster-hpc/muster/jobhooks/slurm"
 )
 
 // A Request is what a job or one of its steps asks for.
@@ -103,18 +102,6 @@ type invalidRequest struct{ error }
 func Invalid(err error) error { return invalidRequest{err} }
 
 func (invalidRequest) Is(target error) bool { return target == jobhooks.ErrImage }
-
-// SingleOptions encodes the options of an older plug-in, which passes each in a variable of its own. Nodes keep such a
-// plug-in until 'muster install slurm' runs again, and queued jobs keep what it set.
-func SingleOptions(getenv func(string) string, prefix string) string {
-	var settings []jobopts.Setting
-	for _, o := range [][2]string{{"image", slurm.VarImage}, {"image-ready", slurm.VarReady}, {"image-bind", "MUSTER_BIND"}} {
-		if v := getenv(prefix + o[1]); v != "" {
-			settings = append(settings, jobopts.Setting{Name: o[0], Value: v})
-		}
-	}
-	return jobopts.Encode(settings)
-}
 
 // ParsesAsReference is the parser that jobhooks.CheckImage takes.
 func ParsesAsReference(s string) error {

@@ -42,7 +42,7 @@ func (c Slurm) WithinTimeout(ctx context.Context, kind string, run func(context.
 
 // Job reads the job, and its encoded container options, from a prolog's environment. Errors are slurm.Prolog's.
 func (c Slurm) Job() (s job.Request, options string, err error) {
-	options = cmp.Or(c.Getenv("SPANK_MUSTER_OPTIONS"), job.SingleOptions(c.Getenv, "SPANK_"))
+	options = c.Getenv("SPANK_MUSTER_OPTIONS")
 	if s.Job, err = slurm.Prolog(c.Getenv, job.ParsesAsReference); err != nil {
 		return s, options, err
 	}

@@ -51,7 +51,13 @@ func instanceSettings(getenv func(string) string) ([]jobopts.Setting, error) {
 	if getenv(flux.VarJob) == "" || getenv(flux.VarImage) == "" {
 		return nil, nil
 	}
-	return jobopts.Decode(job.SingleOptions(getenv, "") + getenv(flux.VarOptions))
+	var settings []jobopts.Setting
+	for _, o := range [][2]string{{"image", flux.VarImage}, {"image-ready", flux.VarReady}, {"image-bind", flux.VarBind}} {
+		if value := getenv(o[1]); value != "" {
+			settings = append(settings, jobopts.Setting{Name: o[0], Value: value})
+		}
+	}
+	return jobopts.Decode(jobopts.Encode(settings) + getenv(flux.VarOptions))
 }
 
 // passToInstance puts a job's options into the environment of its brokers. Image files and directories get absolute paths,

@@ -114,16 +114,10 @@ func (s *step) checkImageFiles(record job.Record) error {
 // slurmStepSettings combines the options of the site, the job and the step.
 func (r *Hooks) slurmStepSettings(s *step, record job.Record) ([]jobopts.Setting, error) {
 	jobList, stepList := r.Getenv("MUSTER_JOB_OPTIONS"), r.Getenv("MUSTER_STEP_OPTIONS")
-	if old := job.SingleOptions(r.Getenv, ""); old != "" {
-		jobList = old
-		if r.Getenv("MUSTER_STEP_OWN") == "1" {
-			stepList = old
-		}
-	}
 	// The environment has the options of only one component of a heterogeneous job.
 	if saved := hook.ReadOr(r.records.Path(s.Stage()) + job.OptionsSuffix); saved != nil {
 		jobList = string(saved)
-	} else if stepList == perComponent || len(r.slurmComponents(s)) > 0 && record.Image == "" && stepList == "" {
+	} else if stepList == perComponent || len(launch.SlurmComponents(s.Getenv)) > 0 && record.Image == "" && stepList == "" {
 		return nil, errors.New("this component of the job has no image, but another has: " +
 			"give it --image=REF, or --image=none to run on the host")
 	}
@@ -143,14 +137,6 @@ func (r *Hooks) slurmStepSettings(s *step, record job.Record) ([]jobopts.Setting
 		return settings, err
 	}
 	return slices.Concat(jobopts.Flags(r.Hooks.PyxisDefaults), jobopts.PyxisEnv(s.Getenv, settings), settings), nil
-}
-
-// slurmComponents returns the node list of each component of a heterogeneous job.
-func (r *Hooks) slurmComponents(s *step) []string {
-	if old := r.Getenv("MUSTER_COMPONENTS"); old != "" {
-		return strings.Split(old, ";")
-	}
-	return launch.SlurmComponents(s.Getenv)
 }
 
 // placeSlurmStep finds the step's nodes and tasks, and which node this is.
@@ -173,7 +159,7 @@ func (r *Hooks) placeSlurmStep(ctx context.Context, s *step) (err error) {
 		return fmt.Errorf("%w: SLURM_NODEID is %.40q of %d nodes", jobhooks.ErrEnvironment, r.Getenv("SLURM_NODEID"), len(s.Hosts))
 	}
 	s.Here, s.Tasks.FirstHost = s.Hosts[number], s.Hosts[0]
-	components := r.slurmComponents(s)
+	components := launch.SlurmComponents(s.Getenv)
 	if len(components) == 0 {
 		if s.Number != "" {
 			all, _ := hostlist.ExpandAll(s.Getenv("SLURM_JOB_NODELIST")) // Slurm has written it

@@ -8,7 +8,6 @@ import (
 	"os/exec"
 	"path/filepath"
 	"slices"
-	"strings"
 	"testing"
 	"time"
 
@@ -17,7 +16,6 @@ import (
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/runtime"
 	"github.com/muster-hpc/muster/cmd/internal/sharedfs"
-	"github.com/muster-hpc/muster/cmd/muster/internal/scheduler/hook"
 	"github.com/muster-hpc/muster/cmd/muster/internal/scheduler/hook/hooktest"
 	"github.com/muster-hpc/muster/cmd/muster/internal/scheduler/job"
 	"github.com/muster-hpc/muster/cmd/muster/internal/scheduler/prolog"
@@ -38,18 +36,6 @@ func TestStepGetsTheImagePathAsItIs(t *testing.T) {
 	s, stepErr := New(r).readSlurmStep(t.Context(), false)
 	if err := errors.Join(err, stepErr); err != nil || record.Image != path || s.Image != path {
 		t.Errorf("record %q, step %q, %v", record.Image, s.Image, err)
-	}
-}
-
-// TestOlderPlugin reads a step as a plug-in describes it that has not been reinstalled since muster was upgraded.
-func TestOlderPlugin(t *testing.T) {
-	r := &hook.Call{Environ: strings.Fields("HOME=/h MUSTER_IMAGE=a/b MUSTER_READY= MUSTER_BIND=/x:/y:ro " +
-		"MUSTER_HOSTS=n[1-2] MUSTER_COMPONENTS= MUSTER_STEP_OWN=0 MUSTER_WORKDIR=/w SLURM_JOB_ID=3 SLURM_NODEID=1")}
-	r.Hooks.Jobs = t.TempDir()
-	s, err := New(r).readSlurmStep(t.Context(), false)
-	got := fmt.Sprintln(s.Image, s.Options.Binds, s.Hosts, s.Here, s.Dir, s.Getenv("HOME"))
-	if err != nil || got != "a/b [/x:/y:ro] [n1 n2] n2 /w /h\n" {
-		t.Errorf("%s, %v", got, err)
 	}
 }
 
