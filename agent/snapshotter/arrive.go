@@ -83,6 +83,11 @@ const interruptedWait = 3 * time.Second
 // container may come before the image. It then fails soon, because containerd's garbage collector waits for it, and all other
 // containers for that. The download goes on.
 func (s *Snapshotter) mount(ctx context.Context, on ground) (string, error) {
+	if s.o.Admit != nil {
+		if err := s.o.Admit(ctx, on.tree); err != nil {
+			return "", err
+		}
+	}
 	u := s.usersOf(on.tree.Image)
 	u.Lock()
 	interrupted := !on.arrived && u.coming == nil

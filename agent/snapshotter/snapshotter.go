@@ -77,6 +77,8 @@ type Options struct {
 	RequireLazy bool                  // refuse pulls of what would have to be fetched before it can run
 	Unpack      func(ref string) bool // selects images that containerd unpacks itself, even with RequireLazy
 	Log         *slog.Logger
+	// Admit, if not nil, is called before a snapshot on a lazy layer is handed out. It may wait, and its error refuses the snapshot.
+	Admit func(context.Context, Tree) error
 }
 
 // A Snapshotter is containerd's overlay snapshotter with lazy layers.

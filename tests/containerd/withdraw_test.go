@@ -280,6 +280,56 @@ func TestWrongDiffID(t *testing.T) {
 	}
 }
 
+// Two images give one diff ID to different layers, and the first one's download is stalled.
+func TestContainersWaitForAContestedDiffID(t *testing.T) {
+	t.Parallel()
+	for _, name := range []string{"wrong", "recompressed"} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			h := newKubeletHost(t, nil)
+			right, content := data("right", 5<<20)
+			first, _ := data("other", 5<<20)
+			if name == "recompressed" {
+				archive, err := images.Gunzip(right)
+				h.must(err)
+				first = images.NewLayer(right.MediaType, images.GzipStored(archive), archive)
+			}
+			first.DiffID = right.DiffID
+			lazy, good := h.pushLayers("first", first), h.pushLayers("good", right)
+			h.pushIndex(lazy)
+			release := make(chan struct{})
+			h.Origin.Inject(registry.Match{Ref: first.Digest}, 0, registry.Hold(release))
+			h.pull(lazy)
+			if err := h.create(lazy); err != nil {
+				t.Errorf("a container of the only image with that diff ID: %v", err)
+			}
+			h.pull(good)
+			if err := h.create(good); err == nil || !strings.Contains(err.Error(), first.Digest+" is not verified yet") {
+				t.Errorf("a container on the other image's layer: %v", err)
+			}
+			close(release)
+			if name == "wrong" {
+				h.awaitWithdrawn(lazy, "diff ID") // the two have one config, and so are one image for containerd
+				h.collectGarbage()
+				h.pull(good)
+			}
+			h.until("a container can be created", func() error { return h.create(good) })
+			h.start(good).expect("cat right; test ! -e other", content)
+		})
+	}
+}
+
+// create creates a container and removes it, without reading its image.
+func (h *host) create(ref string) error {
+	h.n++
+	sandbox, pod := h.pod(h.t.Context(), fmt.Sprint("pod", h.n))
+	defer workload{h: h, sandbox: sandbox}.remove()
+	_, err := h.Runtime.CreateContainer(h.t.Context(), &cri.CreateContainerRequest{PodSandboxId: sandbox, SandboxConfig: pod, Config: &cri.ContainerConfig{
+		Metadata: &cri.ContainerMetadata{Name: "c"}, Image: &cri.ImageSpec{Image: ref},
+	}})
+	return err
+}
+
 // A wrong diff ID is also found in an image whose pull never ends, because other pulls already share its snapshots.
 func TestWrongDiffIDOfUnfinishedPull(t *testing.T) {
 	t.Parallel()

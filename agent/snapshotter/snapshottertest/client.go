@@ -3,6 +3,7 @@ package snapshottertest
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"net"
 
@@ -26,7 +27,12 @@ func Dial(socket string) (s snapshots.Snapshotter, closes func() error, err erro
 	if err != nil {
 		return nil, nil, err
 	}
-	return proxy.NewSnapshotter(snapshotsapi.NewSnapshotsClient(conn), "muster"), conn.Close, nil
+	release, err := holdListing()
+	if err != nil {
+		return nil, nil, errors.Join(err, conn.Close())
+	}
+	closes = func() error { return errors.Join(conn.Close(), release()) }
+	return proxy.NewSnapshotter(snapshotsapi.NewSnapshotsClient(conn), "muster"), closes, nil
 }
 
 func dial(socket string) (*grpc.ClientConn, error) {

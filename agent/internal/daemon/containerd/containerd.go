@@ -1,7 +1,7 @@
 // Package containerd stages, mounts and pins the images of containerd's snapshotter (images.go, pins.go). In the
 // background it
 //
-//  1. verifies the diff IDs of layers whose download has ended (diffids.go);
+//  1. verifies the diff IDs of layers whose download has ended, for which some containers wait (diffids.go);
 //  2. resumes incomplete images, and removes those from containerd that cannot be read (withdraw.go);
 //  3. unmounts complete images that no container uses (idle.go);
 //  4. reduces the cache on a full disk (disk.go).
@@ -65,11 +65,11 @@ func Serve(s *control.Server, o Options) *Service {
 	if err != nil {
 		o.Swarm.Log.Warn("cannot read all pins; some images will need their registry after a reboot", "cause", err)
 	}
-	served := images{o, pins, &diffIDs{cache: o.Swarm.Cache}, new(usageTable), newRefusalTable(o.Store)}
+	served := images{o, pins, &diffIDs{cache: o.Swarm.Cache}, new(usageTable), newRefusalTable(o.Store), new(client.Client)}
 	o.Mirror.Secrets.Renewed = served.renew // before the mirror listens
 	sn, err := snapshotter.New(o.Swarm.Context(), snapshotter.Options{
 		Dir: filepath.Join(o.Store.Dir(), "state", "containerd"), Images: served,
-		Trees: o.Trees, RequireLazy: o.RequireLazy, Log: o.Log,
+		Trees: o.Trees, RequireLazy: o.RequireLazy, Log: o.Log, Admit: served.awaitVerified,
 		Unpack: func(ref string) bool { return slices.Contains(o.Unpack, "*") || origin.InRepositories(ref, o.Unpack) },
 	})
 	if err != nil {
@@ -77,8 +77,7 @@ func Serve(s *control.Server, o Options) *Service {
 		snapshotter.RegisterUnavailable(s.Also(), err)
 		return nil
 	}
-	containerd := new(client.Client)
-	sn.Register(containerd.Observe(s.Also()))
+	sn.Register(served.containerd.Observe(s.Also()))
 	for _, j := range o.Swarm.JobsOf(resolve.ContainerdJob, 0) { // an earlier version did not pin what it mounted
 		o.Swarm.Go(func() {
 			if s, err := j.Until(o.Swarm.Context(), control.HostState.Done); err == nil && s.Mount != "" {
@@ -87,7 +86,7 @@ func Serve(s *control.Server, o Options) *Service {
 		})
 	}
 	ctx, stop := context.WithCancel(o.Swarm.Context())
-	v := &Service{snapshotter: sn, supervisor: &supervisor{images: served, containerd: containerd}, stop: stop}
+	v := &Service{snapshotter: sn, supervisor: &supervisor{images: served}, stop: stop}
 	v.repeat(ctx, served.verifyLayers)
 	v.repeat(ctx, v.supervisor.check)
 	v.repeat(ctx, func(ctx context.Context) { served.unmountIdle(ctx, sn.InUse) })

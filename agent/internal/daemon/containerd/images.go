@@ -10,6 +10,7 @@ import (
 	"slices"
 
 	"github.com/muster-hpc/muster/agent/control"
+	"github.com/muster-hpc/muster/agent/internal/daemon/containerd/client"
 	"github.com/muster-hpc/muster/agent/internal/daemon/jobmount"
 	"github.com/muster-hpc/muster/agent/internal/daemon/mounts"
 	"github.com/muster-hpc/muster/agent/internal/swarm"
@@ -25,10 +26,11 @@ import (
 // images mounts images for the snapshotter.
 type images struct {
 	Options
-	pins     *pinTable
-	diffIDs  *diffIDs
-	usage    *usageTable
-	refusals *refusalTable
+	pins       *pinTable
+	diffIDs    *diffIDs
+	usage      *usageTable
+	refusals   *refusalTable
+	containerd *client.Client
 }
 
 var (

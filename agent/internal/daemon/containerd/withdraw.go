@@ -22,8 +22,9 @@ import (
 const (
 	// resumeInterval separates the attempts to resume a download that has failed.
 	resumeInterval = time.Minute
-	// resumeTimeout is how long a container waits for a download without credentials to resume.
-	resumeTimeout = 10 * time.Second
+	// startTimeout is how long a container waits for a download without credentials to resume, or for a layer to be verified.
+	// containerd's garbage collector waits with it, and all other containers for that.
+	startTimeout = 10 * time.Second
 	// listInterval is how often containerd's images are listed for one that stays unreadable.
 	listInterval = 10 * time.Second
 	// maxWithdrawals is how many the status remembers.
@@ -34,8 +35,7 @@ const (
 // those that the registry refuses or that have a wrong diff ID, so that kubelet pulls them again.
 type supervisor struct {
 	images
-	containerd *client.Client
-	states     map[string]*imageState // used only by check
+	states map[string]*imageState // used only by check
 
 	mu          sync.Mutex
 	withdrawals []control.WithdrawnImage
@@ -141,7 +141,7 @@ func (s *supervisor) findFault(r pinRecord, state *imageState) *fault {
 // checkResumable keeps a container from starting on an incomplete image whose credentials were lost in a reboot. It would
 // run with read errors, and kubelet would never pull again. A registry that is slow or down does not stop it.
 func (c images) checkResumable(ctx context.Context, j *swarm.Job) error {
-	for began := time.Now(); time.Since(began) < resumeTimeout; {
+	for began := time.Now(); time.Since(began) < startTimeout; {
 		q, received := j.Request(), j.Progress.State().Bytes
 		if !q.Pulled || hasLogin(q) || received.Origin+received.Peer > 0 || j.HasFiles() ||
 			c.firstIncomplete(c.pins.get(q.Image).image.Lowest(q.Layers)) < 0 {

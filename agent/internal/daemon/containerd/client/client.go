@@ -21,7 +21,6 @@ import (
 	"github.com/containerd/containerd/v2/pkg/namespaces"
 	"github.com/containerd/platforms"
 	"github.com/opencontainers/go-digest"
-	ocispec "github.com/opencontainers/image-spec/specs-go/v1"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
@@ -40,7 +39,8 @@ const (
 // A Client finds containerd again for each call. The zero value is ready for Observe.
 type Client struct {
 	mu      sync.Mutex
-	callers []int32 // process IDs, the latest first
+	callers []int32                   // process IDs, the latest first
+	layers  map[digest.Digest][]Layer // the last result of Layers, which is never modified
 }
 
 // An Image is a root file system in one namespace, with all its names.
@@ -81,8 +81,7 @@ func lazyImages(ctx context.Context, conn *grpc.ClientConn, namespace string) (l
 	}
 	store, names := contentproxy.NewContentStore(contentapi.NewContentClient(conn)), map[digest.Digest][]string{}
 	for _, r := range records.Images {
-		target := ocispec.Descriptor{MediaType: r.Target.GetMediaType(), Digest: digest.Digest(r.Target.GetDigest()), Size: r.Target.GetSize()}
-		config, err := images.Config(ctx, store, target, platforms.Default())
+		config, err := images.Config(ctx, store, targetOf(r), platforms.Default())
 		if err == nil { // otherwise it is an artifact, or for another platform
 			names[config.Digest] = append(names[config.Digest], r.Name)
 		}
