@@ -59,8 +59,8 @@ type StageRequest struct {
 	// Revision distinguishes stages of the same job and image. A job keeps the content that it first resolved; with
 	// another Revision, which must be the same on all its nodes, it resolves the tag or file again.
 	Revision string `json:"revision,omitempty"`
-	// OwnFiles makes a node fail if a path leads to other files there than on the node that has resolved it. By default,
-	// all nodes show that node's files.
+	// OwnFiles says that the mount stands in for the path, as for a shared directory. Any node fails if the path leads to other
+	// files there than on the node that has resolved it; with OwnFiles, a copy of an image file counts as another file too.
 	OwnFiles bool `json:"ownFiles,omitempty"`
 	// OwnCopy is the version of the image that the caller of Lease could start without the agent, if any. The lease then fails at once
 	// if the registry is unavailable and the agents lack the image.

@@ -367,6 +367,25 @@ func TestEachNodeSeesItsOwnSubmount(t *testing.T) {
 	}
 }
 
+func TestJobShowsNoNodeTheFilesOfAnother(t *testing.T) {
+	c, local := newCluster(t, 3, 0), t.TempDir()
+	const build = `mount -t tmpfs own $0; cd $0; mkdir d; echo $1 >d/name; touch -d @1700000000 d/name d; mksquashfs d d.sqsh -quiet`
+	for _, h := range c.Hosts {
+		outputOf(t, h.Command("sh", "-ec", build, local, h.Name))
+	}
+	c.start(lab.StartOptions{})
+	for _, name := range []string{"d", "d.sqsh"} {
+		for i, h := range c.stage(c.Hosts[0], 6, image{ref: local + "/" + name}, "--hosts", c.Names(), "--job", name).Hosts {
+			if h.Mount == "" {
+				continue
+			}
+			if got := outputOf(t, c.Hosts[i].Command("cat", h.Mount+"/name")); got != h.Host+"\n" {
+				t.Errorf("%s: node %s shows %q", name, h.Host, got)
+			}
+		}
+	}
+}
+
 // As after sbcast --preserve, but the copies differ where no attribute shows it.
 func TestJobShowsOneOfTheCopiesOnItsNodes(t *testing.T) {
 	c, local := newCluster(t, 3, 0), t.TempDir()

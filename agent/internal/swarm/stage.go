@@ -144,10 +144,10 @@ func (j *Job) indexAndDeliver(ctx context.Context) error {
 		img, err = j.LoadImage(ctx) // only now is it known which image the user wants
 	}
 	if err == nil {
-		differs := j.Session.CheckOwnFiles(ctx, img)
+		differs := j.Session.CheckMount(ctx, img)
 		// The image's path may hold different files here than on the node that resolved the image. That fails the job only if the agent
-		// mounts the image. If the user's command mounts the image, the command reports the mismatch.
-		if j.traits().Mounts {
+		// mounts the image. If the user's command mounts the image, the command reports the mismatch. A mount from before a restart stays.
+		if j.traits().Mounts && j.Progress.State().Mount == "" {
 			err = differs
 		}
 	}

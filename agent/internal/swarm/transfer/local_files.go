@@ -2,6 +2,7 @@ package transfer
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"io"
 
@@ -12,7 +13,7 @@ import (
 	"github.com/muster-hpc/muster/ztoc"
 )
 
-// A path may lead to other files on each node. A command then reads its own, and a job's mounts show the resolver's.
+// A path may lead to other files on each node. A command then reads its own, and a job that mounts it fails.
 
 // CheckOwnFiles returns ErrFileChanged if the request is for each node's own files, and this node's are not the resolver's.
 func (s *Session) CheckOwnFiles(ctx context.Context, img origin.Image) error {
@@ -21,6 +22,40 @@ func (s *Session) CheckOwnFiles(ctx context.Context, img origin.Image) error {
 		return otherFilesError(origin.ErrFileChanged)
 	}
 	return nil
+}
+
+// CheckMount returns ErrFileChanged if a mount of the resolver's files would stand for other files that this node has at their
+// path. A node that has nothing there gets the resolver's, and so does one with its own copy of an image file.
+func (s *Session) CheckMount(ctx context.Context, img origin.Image) error {
+	q := s.Request()
+	if q.OwnFiles {
+		return s.CheckOwnFiles(ctx, img)
+	}
+	if s.Plan.Host(s.resolver()) == s.Plan.Me || !s.hasOtherFiles(ctx, img) {
+		return nil
+	}
+	s.markForeign()
+	if img.IsDirectory() {
+		return &origin.Error{
+			Image: q.Image, Message: fmt.Sprintf("node %s has other files there than node %s", s.node.Name, s.resolver()),
+			Next: "put the directory on a shared file system, or use 'muster run' or 'muster mount' on each node",
+			Err:  origin.ErrDigest, Cause: origin.ErrFileChanged,
+		}
+	}
+	// On a shared file system, the file has been replaced since the job has resolved it, and the job keeps its version.
+	isOwn := userfile.Locate(ctx, q.File(), &userfile.User{UID: q.UID, GID: q.GID}).LocalID != ""
+	if !isOwn || len(s.Plan.Layers) == 0 {
+		return nil
+	}
+	err := s.HoldFile(ctx) // opening compares the size, the modification time and the header
+	if errors.Is(err, origin.ErrFileChanged) {
+		return &origin.Error{
+			Image: q.Image, Message: fmt.Sprintf("node %s has another file there than node %s", s.node.Name, s.resolver()),
+			Next: "copy the file to all nodes with its modification time, as 'sbcast --preserve' does",
+			Err:  origin.ErrDigest, Cause: origin.ErrFileChanged,
+		}
+	}
+	return err
 }
 
 // checkCopy makes this node read a SIF or squashfs on the resolver's node, if its own file is another one.
