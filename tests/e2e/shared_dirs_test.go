@@ -113,3 +113,21 @@ func TestWrapperHidesNoMountOfTheSite(t *testing.T) {
 		singularity -q exec --scratch $S/model/sub $IMAGE sh -c "echo scratch >$S/model/sub/f; cat $S/model/sub/f"`,
 		"d original", "other original", "d original", "m served", "m served", "5 m served", "m served", "started", "started", "scratch")
 }
+
+// The reader's lock on the original has to wait for the writer, so it ends with flock's exit code for a conflict.
+func TestSharedDirUnderAWritersLock(t *testing.T) {
+	newApptainerUser(t).expectShared(`
+		head -c 8M /dev/urandom >$S/model/data
+		try() { $MUSTER host-exec flock -s -n -E 7 $S/model/data true 9<&- 2>said; echo $? $(grep -c 'original.*write lock' said); }
+		exec 9<$S/model/data; flock -x 9
+		try; MUSTER_SHARED_DIRS=cache=$S/model try
+		flock -s 9; try; $MUSTER --quiet host-exec sh -c "$look" - $S/model`,
+		"7 1", "7 0", "0 0", "m served")
+}
+
+func TestSharedDirInMemoryIsNotServed(t *testing.T) {
+	newApptainerUser(t).expectShared(`
+		export S MUSTER; unshare -cm --keep-caps sh -ec 'mount -t tmpfs -o size=1m none $S/model; echo t >$S/model/f
+			$MUSTER host-exec sh -c "$look" - $S/model'`,
+		"muster: reading the original of $S/model: it is in this node's memory, where writes through a mapping cannot be detected", "t original")
+}

@@ -113,10 +113,13 @@ func (l *Listing) Describe(layer int) userfile.Layer {
 
 // InImage reports whether some file is in a file system image. Another node may then have another release of it, with the
 // same attributes.
-func (l *Listing) InImage() bool {
-	return slices.ContainsFunc(l.Layers, func(files []Entry) bool {
-		return slices.ContainsFunc(files, func(e Entry) bool { return e.Mount.Image })
-	})
+func (l *Listing) InImage() bool { return l.anyFile(func(e Entry) bool { return e.Mount.Image }) }
+
+// InMemory reports whether some file can change while its attributes stay the same; see userfile.Mount.InMemory.
+func (l *Listing) InMemory() bool { return l.anyFile(func(e Entry) bool { return e.Mount.InMemory() }) }
+
+func (l *Listing) anyFile(is func(Entry) bool) bool {
+	return slices.ContainsFunc(l.Layers, func(files []Entry) bool { return slices.ContainsFunc(files, is) })
 }
 
 // Entries returns what a layer adds to the file system. The last one also has all entries without data.

@@ -37,6 +37,7 @@ var (
 //
 // Attributes cannot tell touch from a write, and the kernel serves cached pages without asking. So an Original records a checksum
 // of all that is served, and reads a changed file only if the file still has those bytes. Programs thus see a single version.
+// Their locks do not reach the original, so a changed file is not read while a writer has locked it.
 type Original struct {
 	dir        *userfile.Dir
 	name       string

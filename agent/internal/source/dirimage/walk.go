@@ -61,6 +61,8 @@ func (w *walk) kindOf(ctx context.Context, top []userfile.Entry) (Kind, error) {
 }
 
 // List lists a tree. It fails unless the user may read all of it, apart from what mayOmit allows. Sockets are left out.
+// It also fails if a program holds a write lock in the tree. Locks within a mount do not reach the originals, so readers would not
+// wait for that program, and the lock may guard any of the files.
 func List(ctx context.Context, dir *userfile.Dir) (*Listing, Kind, error) {
 	return list(ctx, dir, MaxEntries)
 }
@@ -151,6 +153,9 @@ func (w *walk) visit(ctx context.Context, f folder) (files []found, below []fold
 	if err == nil && f.depth == 0 {
 		err = w.confine(ctx, f, &self)
 	}
+	if err == nil && self.Locked {
+		err = w.dir.PathError(f.path, userfile.ErrLocked)
+	}
 	if err != nil {
 		return nil, nil, err
 	}
@@ -171,6 +176,9 @@ func (w *walk) visit(ctx context.Context, f folder) (files []found, below []fold
 			if err != nil {
 				return nil, nil, err
 			}
+		}
+		if e.Locked {
+			return nil, nil, w.dir.PathError(child.path, userfile.ErrLocked)
 		}
 		switch e.Type() {
 		case syscall.S_IFDIR:

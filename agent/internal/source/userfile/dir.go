@@ -89,6 +89,7 @@ type Entry struct {
 	Rdev   uint64       // of a device file
 	Target string       // of a symbolic link
 	Denied error        // set, with nothing but the Name and Size, if the user may not read it
+	Locked bool         // a program holds a write lock on it
 	// Withheld are the bits of the mode that would give somebody more than its ACL or its file system does.
 	// They are set if the Dir is Public.
 	Withheld uint32
@@ -116,6 +117,7 @@ func (d *Dir) ReadDir(ctx context.Context, path string, limit int) (self Entry, 
 		if err != nil || fileSystemIs(dir, unix.PROC_SUPER_MAGIC, unix.SYSFS_MAGIC) {
 			return err
 		}
+		found.Locked = d.workers.volumeOf(dir, found.Device).isLocked(dir)
 		names, err = dir.ReadDir(limit + 1)
 		if err == io.EOF {
 			return nil
@@ -200,7 +202,9 @@ func (d *Dir) examine(dir *os.File, path string, typ fs.FileMode) (Entry, error)
 	case e.Type() == syscall.S_IFLNK:
 		e.Target, err = readlink(f)
 	case e.Type() == syscall.S_IFREG:
-		exposeMappedWrites(f)
+		v := d.workers.volumeOf(f, e.Device)
+		v.exposeMappedWrites(f)
+		e.Locked = v.isLocked(f)
 		if !mayBeArchived(f, e) {
 			e.Holes = holesOf(f, e)
 		}

@@ -13,7 +13,7 @@ const maxSearched = 20_000
 
 // ReadLarge lists a directory that is being written to. Unlike ReadDir, it returns only subdirectories and regular files of at least
 // minSize bytes. The parameter limit caps how many entries it reads. It opens no smaller file, and skips entries that it cannot
-// examine.
+// examine, and files of which a copy could be outdated without any sign: those that are locked or in memory.
 func (d *Dir) ReadLarge(ctx context.Context, path string, limit int, minSize int64) (Entry, []Entry, error) {
 	var self Entry
 	var entries []Entry
@@ -46,7 +46,7 @@ func (d *Dir) largeEntries(ctx context.Context, dir *os.File, limit int, minSize
 			continue
 		}
 		e, err := d.examine(dir, name.Name(), name.Type())
-		if err == nil {
+		if err == nil && !e.Locked && !e.Mount.InMemory() {
 			entries = append(entries, e)
 		}
 	}

@@ -28,6 +28,11 @@ type Mount struct {
 // mountOf returns Stat.Mount. Users cannot set a change time, except in a file system image, whose next release may then
 // have the same paths, inode numbers, sizes and times. Such times are whole seconds.
 func (w *workers) mountOf(f *os.File, st *unix.Statx_t) Mount {
+	if st.Mode&syscall.S_IFMT == syscall.S_IFREG {
+		if v := w.volumeOf(f, unix.Mkdev(st.Dev_major, st.Dev_minor)); v.memoryID != "" {
+			return Mount{ID: v.memoryID}
+		}
+	}
 	if st.Ctime.Nsec != 0 {
 		return Mount{}
 	}

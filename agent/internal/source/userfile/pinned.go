@@ -16,6 +16,7 @@ type Pinned struct {
 
 	workers *workers
 	file    *os.File
+	volume  volume
 }
 
 // Pin opens the file at an absolute path. It returns ErrChanged if the file has another inode number.
@@ -32,7 +33,7 @@ func (d *Dir) Pin(ctx context.Context, path string, number uint64) (*Pinned, err
 			return ErrChanged
 		}
 		d.closeLater(file)
-		p.file = file
+		p.file, p.volume = file, d.workers.volumeOf(file, now.Device)
 		return nil
 	})
 	if err != nil {
@@ -82,9 +83,13 @@ func (p *Pinned) endsAt(size int64) bool {
 }
 
 // Refresh makes the next reads return what the file server has, and the next write through a mapping update the file's times.
+// It returns ErrLocked if a writer may be halfway through an update. Call it after Stat.
 func (p *Pinned) Refresh(ctx context.Context) error {
 	return p.workers.call(ctx, func() error {
-		exposeMappedWrites(p.file)
+		p.volume.exposeMappedWrites(p.file)
+		if p.volume.isLocked(p.file) {
+			return ErrLocked
+		}
 		return control(p.file, func(fd int) { _ = unix.Fadvise(fd, 0, 0, unix.FADV_DONTNEED) })
 	})
 }

@@ -98,14 +98,6 @@ func statx(fd int, st *unix.Statx_t) error {
 	return err
 }
 
-// exposeMappedWrites makes the next write through a shared mapping update the file's times, which only a write to a clean
-// page does. Call it after stat.
-func exposeMappedWrites(f *os.File) {
-	_ = control(f, func(fd int) {
-		_ = unix.SyncFileRange(fd, 0, 0, unix.SYNC_FILE_RANGE_WAIT_BEFORE|unix.SYNC_FILE_RANGE_WRITE)
-	})
-}
-
 // maxSkew is how far the clocks of a cluster's nodes may differ. Beyond it, Slurm's and Flux's authentication fails too.
 const maxSkew = 5 * time.Minute
 

@@ -82,7 +82,7 @@ func Open(ctx context.Context, path string, user *User) (*File, error) {
 		if st.Type() != syscall.S_IFREG {
 			return ErrNotRegular
 		}
-		exposeMappedWrites(file)
+		w.volumeOf(file, st.Device).exposeMappedWrites(file)
 		f = newFile(w, openFile{file}, st.Stat)
 		f.mayDetach = hasLocalInodeNumbers(file)
 		return nil

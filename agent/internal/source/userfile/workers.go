@@ -25,6 +25,7 @@ type workers struct {
 	calls   chan func()
 	started chan struct{} // has an element for each worker
 	mounts  sync.Map      // the results of mountOf
+	volumes sync.Map      // the results of volumeOf, by device
 }
 
 // newWorkers returns the workers of user, or of the process if user is nil.

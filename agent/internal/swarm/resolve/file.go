@@ -105,7 +105,8 @@ func (q Request) CheckListing(ctx context.Context, img origin.Image) error {
 		return err
 	}
 	_, digest, err := listing.Encode()
-	if err == nil && digest != img.Layers[0].Content.Listing.Digest {
+	mayDiffer := listing.InMemory() || digest != img.Layers[0].Content.Listing.Digest
+	if err == nil && mayDiffer {
 		return &origin.Error{Image: q.Image, Message: "changed since the job has listed it", Err: origin.ErrDigest, Cause: origin.ErrFileChanged}
 	}
 	return err

@@ -38,7 +38,7 @@ const Timeout = 5 * time.Minute
 // A List is the directories that a user has named.
 type List struct {
 	Dirs     []Dir
-	Warnings []string // one for each name that is not in Dirs
+	Warnings []string // one for each name that is not in Dirs, or is in memory
 
 	// names lists the absolute paths of the named directories, including those not in Dirs. Caches have the prefix cacheMark.
 	names []string
@@ -192,6 +192,16 @@ func (l *List) add(name string, cache bool) {
 		return
 	}
 	l.Dirs = append(l.Dirs, d)
+	if isInMemory(d.Real) {
+		l.Warnings = append(l.Warnings, Fallback(errInMemory, d.Real))
+	}
+}
+
+var errInMemory = errors.New("it is in this node's memory, where writes through a mapping cannot be detected")
+
+func isInMemory(dir string) bool {
+	found, err := hostpath.FileSystemOf(dir)
+	return err == nil && found.Kind == hostpath.Memory
 }
 
 // resolve sets Path even if it fails.
@@ -220,12 +230,13 @@ func resolve(name string) (d Dir, err error) {
 // String returns a value of Variable that means the same in any working directory.
 func (l List) String() string { return strings.Join(l.names, ":") }
 
-// Unserved returns the directories to mount on, sorted by their real paths. It omits those inside another, and those that
+// Unserved returns the directories to mount on, sorted by their real paths. It omits those inside another, those in memory, and those that
 // muster already serves to this process, as in a nested command.
 func (l List) Unserved() (dirs []Dir) {
 	for _, d := range l.Dirs {
 		isParent := func(other Dir) bool { return other.Real != d.Real && hostpath.Contains(other.Real, d.Real) }
-		if !slices.ContainsFunc(l.Dirs, isParent) && !isServed(d.Real) && !(d.Cache && hasServedFiles(d.Real)) {
+		isCovered := d.Cache && hasServedFiles(d.Real)
+		if !slices.ContainsFunc(l.Dirs, isParent) && !isInMemory(d.Real) && !isServed(d.Real) && !isCovered {
 			dirs = append(dirs, Dir{d.Real, d.Real, d.Cache})
 		}
 	}
