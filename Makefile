@@ -134,7 +134,7 @@ lint-go:
 	$(GO) vet -tags stagecap ./agent/internal/stagecap
 	$(GO) tool staticcheck ./...
 
-SCRIPTS := .ci/run tests/bare-root tests/missing tests/setup tests/setup-tools tests/kernels/unpack tests/kernels/testdata/* configs/packaging/*.sh
+SCRIPTS := .ci/run tests/bare-root tests/missing tests/setup tests/setup-tools tests/kernels/unpack tests/kernels/testdata/* tests/compat/testdata/samples/*.sh configs/packaging/*.sh
 lint-shell:
 	@if [ "$$(id -u)" = 0 ] && command -v apt-get >/dev/null; then tests/setup lint; fi
 	@if command -v shellcheck >/dev/null; then shellcheck -x --severity=warning $(SCRIPTS); \

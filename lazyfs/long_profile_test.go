@@ -43,6 +43,18 @@ func TestLongProfileStaysWithinReleasedLimits(t *testing.T) {
 	}
 }
 
+// Commit 52415ad7 wrote the sample, with Profile.Encode.
+func TestLongProfileOfAnEarlierRelease(t *testing.T) {
+	sample, err := os.ReadFile("testdata/long-52415ad.profile")
+	if err != nil {
+		t.Fatal(err)
+	}
+	want := []lazyfs.ProfileRange{{Layer: 0, End: 300 << 20}, {Layer: 1, Start: 1 << 20, End: 700 << 20}, {Layer: 0, Start: 1 << 30, End: 2 << 30}}
+	if got, err := lazyfs.DecodeProfile(sample); err != nil || !slices.Equal(got.Ranges, want) {
+		t.Errorf("%v, %v; want %v", got.Ranges, err, want)
+	}
+}
+
 func TestLargeLibraryIsNoBulkRead(t *testing.T) {
 	const name, size = "libcudnn.so.9", 120 << 20
 	img := build(t, 4<<20, true, []member{file(name, make([]byte, size))})

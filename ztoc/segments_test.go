@@ -2,8 +2,11 @@ package ztoc
 
 import (
 	"bytes"
+	"compress/gzip"
+	"errors"
 	"io"
 	"math/rand/v2"
+	"os"
 	"slices"
 	"testing"
 
@@ -62,6 +65,33 @@ func TestSegmentsVerifyTheDigest(t *testing.T) {
 	} {
 		if got := matches(c.z.Segments(ref), c.blob); !slices.Equal(got, c.want) {
 			t.Errorf("%s: %v, want %v", c.name, got, c.want)
+		}
+	}
+}
+
+// Commit 4bb08b5 wrote the sample with 'muster ztoc build --format muster', from the decompressed segments.tar.gz.
+func TestSegmentsOfAnEarlierRelease(t *testing.T) {
+	packed, indexErr := os.ReadFile("testdata/segments-4bb08b5.ztoc")
+	compressed, layerErr := os.ReadFile("testdata/segments.tar.gz")
+	if err := errors.Join(indexErr, layerErr); err != nil {
+		t.Fatal(err)
+	}
+	r, err := gzip.NewReader(bytes.NewReader(compressed))
+	if err != nil {
+		t.Fatal(err)
+	}
+	layer, layerErr := io.ReadAll(r)
+	z, indexErr := Unpack(packed)
+	if err := errors.Join(indexErr, layerErr); err != nil {
+		t.Fatal(err)
+	}
+	segments := z.Segments(BlobRef{Digest: DigestOf(layer), Size: int64(len(layer))})
+	if len(segments) != 3 {
+		t.Fatalf("%d segments, want 3", len(segments))
+	}
+	for i, s := range segments {
+		if ok, err := segmentMatches(s, bytes.NewReader(layer[s.Start:])); !ok || err != nil {
+			t.Errorf("segment %d: %v, %v", i, ok, err)
 		}
 	}
 }

@@ -3,6 +3,7 @@
 package compat
 
 import (
+	"context"
 	"fmt"
 	"os"
 	"path/filepath"
@@ -16,6 +17,10 @@ import (
 var shared string
 
 func TestMain(m *testing.M) {
+	if filepath.Base(os.Args[0]) == "snapshots" {
+		must(0, snapshotsCommand(context.Background(), os.Args[1:]))
+		return
+	}
 	var err error
 	if shared, err = os.MkdirTemp("", "compat-"); err != nil {
 		fmt.Fprintln(os.Stderr, err)
