@@ -50,6 +50,9 @@ func (r *remote) do(ctx context.Context, c *call, p *retryBudget) (*response, er
 
 // doExcept is like do, but skips the endpoints in refused. It adds those that fail permanently.
 func (r *remote) doExcept(ctx context.Context, c *call, p *retryBudget, refused map[*endpoint]*endpointError) (_ *response, err error) {
+	if r.up.closed != nil {
+		return nil, r.up.closed
+	}
 	f := &failover{
 		r: r, c: c, p: p, timeout: p.max, optional: c.optional(ctx), refused: refused, failed: map[*endpoint]*endpointError{},
 		retryAt: map[*endpoint]time.Time{}, running: map[*endpoint]*attempt{}, done: make(chan *attempt),

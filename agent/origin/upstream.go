@@ -2,7 +2,9 @@ package origin
 
 import (
 	"cmp"
+	"errors"
 	"fmt"
+	"io/fs"
 	"log/slog"
 	"net/url"
 	"path/filepath"
@@ -21,6 +23,9 @@ type upstream struct {
 	registry   string
 	endpoints  []*endpoint
 	lastSource *lru.Cache[ztoc.Digest, *endpoint] // by blob
+	// closed, if set, fails every request: the user may not read a hosts.toml. Opening the repository succeeds, because an agent
+	// that can read the file may supply the whole image.
+	closed error
 }
 
 // cacheEntries bounds each cache of this package, since users choose the keys.
@@ -80,19 +85,22 @@ func (c *Client) upstream(ref Reference) (*upstream, error) {
 		return nil, &Error{Image: ref.String(), Message: "blocked by " + route.File, Next: "use a registry that the site allows", Err: ErrUnauthorized}
 	}
 	hosts, err := c.hostsFor(ref, route)
-	if err != nil {
+	if err != nil && !errors.Is(err, fs.ErrPermission) {
 		return nil, err
 	}
-	key := ref.Registry
+	key, withheld := fmt.Sprint(ref.Registry, err), ""
 	for i, h := range hosts {
-		hosts[i] = c.permitted(h)
-		key += fmt.Sprintf(" %v %s", hosts[i], hosts[i].tlsStamp())
+		h = c.permitted(h)
+		withheld = cmp.Or(h.withheld, withheld)
+		h.withheld = withheld // the last endpoint's refusal is the one that the user sees
+		hosts[i] = h
+		key += fmt.Sprintf(" %v %s", h, h.tlsStamp())
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	u, ok := c.upstreams.Get(key)
 	if !ok {
-		u = &upstream{registry: ref.Registry, lastSource: newCache[ztoc.Digest, *endpoint]()}
+		u = &upstream{registry: ref.Registry, lastSource: newCache[ztoc.Digest, *endpoint](), closed: err}
 		for _, h := range hosts {
 			u.endpoints = append(u.endpoints, c.endpoint(h))
 		}

@@ -50,6 +50,14 @@ func noMoreAccess(c *cell) {
 		}
 	})
 
+	if c.agents && c.route.name != "wrapper" { // the wrapper resolves the tag by itself
+		c.part("a public image beside a closed file", func() {
+			public := c.newSource(small)
+			public.image = strings.Replace(public.image, lab.OriginAddr, alias, 1)
+			c.runJob(public, stepOptions{}, public.early, public.late)
+		})
+	}
+
 	asRoot(c.site.Hosts, fmt.Sprint("chown ", c.user.id, " ", file))
 	j := c.submit(src)
 	s := j.start(stepOptions{}).read(src.early, src.late)
