@@ -139,9 +139,9 @@ const (
 
 // The mirror.
 const (
-	LeaseTTL   = time.Minute
-	TagTTL     = 5 * time.Second  // long enough for nodes that pull together, and too short for anyone to notice
-	SuspectTTL = 10 * time.Minute // a blob that arrived corrupt comes from the registry only
+	LeaseTTL    = time.Minute
+	ManifestTTL = 5 * time.Second  // of the answer for a digest; long enough for nodes that pull together
+	SuspectTTL  = 10 * time.Minute // a blob that arrived corrupt comes from the registry only
 )
 
 // Timeouts derives the other timeouts from that of a short RPC, which is a setting.

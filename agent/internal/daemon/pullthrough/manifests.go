@@ -64,10 +64,12 @@ func (s *Source) sharedFetch(ctx context.Context, r mirror.Request, ref string) 
 		ctx, cancel := context.WithTimeout(s.ctx, s.Node.Timeouts().Manifest())
 		defer cancel()
 		doc, err := s.fetchManifest(ctx, r, ref)
-		if err != nil && !errors.Is(err, origin.ErrUnauthorized) {
+		_, notDigest := ztoc.ParseDigest(ref)
+		isFinal := err == nil || errors.Is(err, origin.ErrUnauthorized)
+		if notDigest != nil || !isFinal { // a tag may move at any time
 			return doc, 0, err
 		}
-		return doc, policy.TagTTL, err
+		return doc, policy.ManifestTTL, err
 	})
 }
 
@@ -121,7 +123,7 @@ func (s *Source) fetchManifest(ctx context.Context, r mirror.Request, ref string
 		if err != nil || d == "" {
 			return doc, 0, err
 		}
-		return doc, policy.TagTTL, nil
+		return doc, policy.ManifestTTL, nil
 	})
 	if err != nil {
 		return doc, s.observe(r, err)
