@@ -7,6 +7,7 @@ import (
 	"crypto/rand"
 	"errors"
 	"fmt"
+	"slices"
 	"time"
 
 	"github.com/muster-hpc/muster/agent/internal/swarm/cluster"
@@ -51,15 +52,19 @@ func (s *Search) Shared(
 	ctx context.Context, img origin.Image, ref ztoc.BlobRef, fromRegistry func() ([]byte, error),
 ) (b []byte, err error) {
 	c := s.c
-	if ref.Size < minShared || c.Node.Gossip() == nil {
+	isLayer := slices.ContainsFunc(img.Layers, func(l origin.Descriptor) bool { return l.Digest == ref.Digest })
+	isTinyAttachment := ref.Size < minShared && !isLayer // a layer is kept below, which marks a public one as such for peers
+	if isTinyAttachment || c.Node.Gossip() == nil {
 		return fromRegistry()
 	}
 	id, d := rand.Text(), &download{blob: ref, image: img, secret: s.job.Secret, done: make(chan struct{})}
 	defer close(d.done)
-	c.downloads.Store(id, d)
-	time.AfterFunc(downloadTTL, func() { c.downloads.Delete(id) }) // it has credentials
-	key := cluster.PullKey(img.Ref.Registry, ref.Digest)
-	earlier := s.earlierPulls(ctx, id, key)
+	var earlier []cluster.Pull
+	if ref.Size >= minShared {
+		c.downloads.Store(id, d)
+		time.AfterFunc(downloadTTL, func() { c.downloads.Delete(id) }) // it has credentials
+		earlier = s.earlierPulls(ctx, id, cluster.PullKey(img.Ref.Registry, ref.Digest))
+	}
 	if b = s.fromEarlier(ctx, d, earlier); b == nil {
 		if b, err = fromRegistry(); err != nil {
 			return nil, err
