@@ -1,16 +1,15 @@
 package agent_test
 
 import (
+	"maps"
+	"net/http"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
 
-	"github.com/google/go-containerregistry/pkg/name"
-	v1 "github.com/google/go-containerregistry/pkg/v1"
-	"github.com/google/go-containerregistry/pkg/v1/mutate"
-	"github.com/google/go-containerregistry/pkg/v1/remote"
-
 	"github.com/muster-hpc/muster/internal/await"
+	"github.com/muster-hpc/muster/tests/registry"
 )
 
 // recoveryTime is how long a fault may still have effects after its end. Gossip needs that to merge the sides of a partition.
@@ -90,17 +89,16 @@ func (h *history) isolate(hosts []string, duration time.Duration) {
 	heal()
 }
 
-// tagMove returns an event that pushes another manifest with the same layers. That is not a fault, and excuses nothing.
-func (h *history) tagMove() func(dice) {
-	ref, err := name.ParseReference(h.direct, name.Insecure)
-	h.must(err)
-	img, err := remote.Image(ref, h.transport())
-	h.must(err)
-	return func(dice) {
-		h.logf("the tag moves")
-		err := remote.Put(ref, mutate.Annotations(img, map[string]string{"version": "2"}).(v1.Image), h.transport())
-		if err != nil {
-			h.t.Errorf("FAILED: moving the tag: %v", err)
-		}
+// registryFault makes the registry slow, fail or limit requests for a while.
+func (h *history) registryFault(d dice) {
+	end := h.faults.begin()
+	defer end()
+	faults := map[string]registry.Action{
+		"is slow": registry.Delay(3 * time.Second), "fails": registry.Answer(http.StatusServiceUnavailable, ""), "limits requests": registry.TooMany(time.Second),
 	}
+	how, duration := oneOf(d, slices.Sorted(maps.Keys(faults))...), time.Second+d.delay()+d.delay()
+	h.logf("the registry %s for %v", how, duration)
+	h.proxy.Inject(registry.Match{}, 0, faults[how])
+	time.Sleep(duration)
+	h.proxy.Clear()
 }

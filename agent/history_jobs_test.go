@@ -21,6 +21,7 @@ const requeueDelay = 2 * time.Minute
 const schedulingDelay = 100 * time.Millisecond
 
 func (h *history) request(job string, nodes []string) control.StageRequest {
+	h.tag.submit(job)
 	q := control.StageRequest{Job: job, Image: h.image, UID: -1, Here: true, Ready: control.Complete}
 	for _, name := range nodes {
 		q.Hosts = append(q.Hosts, name+"="+h.node(name).agent.Addr())
@@ -178,6 +179,7 @@ func (h *history) leasedStep(d dice, job string) {
 		if err == nil {
 			defer leave()
 			versions.add(img.Resolved.Digest)
+			h.expectNamedVersion(job, name, img.Resolved.Digest)
 			err = h.readLayers(img)
 		}
 		if errors.Is(err, ztoc.ErrMismatch) {
@@ -221,6 +223,7 @@ func (h *history) prolog(ctx context.Context, name string, q control.StageReques
 		return "", errors.New(r.Hosts[0].Error)
 	}
 	h.logf("%s: ready on %s, with %+v", q.Job, name, r.Hosts[0].Bytes)
+	h.expectNamedVersion(q.Job, name, r.Digest)
 	if q.Ready == control.Complete {
 		h.checks.Go(func() { h.expectListedSoon(name) })
 	}

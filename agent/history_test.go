@@ -20,6 +20,7 @@ import (
 	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/internal/memnet"
 	"github.com/muster-hpc/muster/peer"
+	"github.com/muster-hpc/muster/ztoc"
 )
 
 // TestHistories runs random jobs and faults on a small cluster. A seed fixes the events and their times, but not the order of
@@ -50,15 +51,22 @@ func runHistory(t *testing.T, d dice) {
 		d := d.fork()
 		events.Go(func() { time.Sleep(d.delay()); event(d) })
 	}
+	moveTag := h.tagMove()
+	if d.oneIn(3) { // the nodes have cached a version that the registry replaces, before it has a fault
+		h.runToCompletion(d, h.request("first", computeNodes), computeNodes, func(dice) time.Duration { return 0 })
+		moveTag(d)
+		time.Sleep(time.Millisecond)
+		d := d.fork()
+		events.Go(func() { oneOf(d, h.registryFault, h.registryFault, h.registryOutage)(d) })
+	} else if d.oneIn(2) {
+		schedule(moveTag)
+	}
 	for i := range 1 + d.IntN(3) {
 		job := oneOf(d, h.batchJob, h.batchJob, h.leasedStep, h.arrayJob)
 		schedule(func(d dice) { job(d, fmt.Sprint("job", i)) })
 	}
 	for range oneOf(d, 0, 0, 0, 1, 2, 3) {
-		schedule(oneOf(d, h.restart, h.partition, h.registryOutage))
-	}
-	if d.oneIn(2) {
-		schedule(h.tagMove())
+		schedule(oneOf(d, h.restart, h.partition, h.registryOutage, h.registryFault))
 	}
 	events.Wait()
 	h.expectNoJobsLeft()
@@ -84,6 +92,7 @@ type history struct {
 	began   time.Time
 	nodes   map[string]*restartable
 	faults  faultLog
+	tag     tagLog
 	checks  sync.WaitGroup // assertions that run beside the jobs
 	content []byte         // of the layer, as pushed
 
@@ -101,6 +110,7 @@ func newHistory(t *testing.T, d dice) *history {
 		archiveSize = 2*image.WholeBelow + 100<<10
 	}
 	h := &history{world: newWorld(t, archiveSize), indexed: indexed, nodes: map[string]*restartable{}}
+	h.tag.submitted, h.tag.replaced = map[string]time.Time{}, map[ztoc.Digest]time.Time{}
 	blob, err := layer(t, 1, archiveSize).Compressed()
 	h.must(err)
 	h.content, err = io.ReadAll(blob)

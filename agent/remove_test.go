@@ -37,7 +37,7 @@ func TestWithdrawnPrefetchCanBeRemoved(t *testing.T) {
 		}
 		j.must(j.proxy.Down())
 		for _, n := range j.nodes {
-			q := control.StageRequest{Job: "next", Image: j.image, Ready: control.Mounted, UID: -1, Here: true, NoMount: true}
+			q := control.StageRequest{Job: "next", Image: j.image, Ready: control.Mounted, UID: -1, Here: true, NoMount: true, Pull: control.PullMissing}
 			r, err := n.client.Stage(t.Context(), q, nil)
 			if err != nil || r.Failed == 0 || r.Hosts[0].Offline {
 				t.Errorf("in an outage, %s takes the removed image for cached: %+v, %v", n.name, r, err)
@@ -146,7 +146,7 @@ func TestEvictedImagesTagIsRemoved(t *testing.T) {
 		_, err := nodes[0].client.Remove(t.Context(), control.RemoveRequest{Images: []string{w.image}})
 		w.must(err)
 		w.must(w.proxy.Down())
-		if _, _, err := w.lease(nodes[0], control.StageRequest{Job: "next", Image: w.image}, noRoute{}); err == nil {
+		if _, _, err := w.lease(nodes[0], control.StageRequest{Job: "next", Image: w.image, Pull: control.PullMissing}, noRoute{}); err == nil {
 			t.Error("the removed version starts in an outage")
 		}
 	})

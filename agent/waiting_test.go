@@ -286,11 +286,11 @@ var injectedDelays = []struct {
 		time.AfterFunc(200*time.Second, func() { _ = j.proxy.Up() })
 		j.start()
 	}},
-	{"cached image in an outage", report.CauseOrigin, func(j *timedJob) {
+	{"cached image behind a slow registry", report.CauseOrigin, func(j *timedJob) {
 		earlier := j.request
 		earlier.Job, earlier.Ready, earlier.Waited = "earlier", control.Complete, -1
 		j.prologs(j.nodes, earlier)
-		j.proxy.Inject(registry.Match{}, -1, registry.Delay(time.Minute))
+		j.proxy.Inject(registry.Match{}, -1, registry.Delay(15*time.Second))
 		j.start()
 	}},
 	{"late node", "late node", func(j *timedJob) {

@@ -36,6 +36,10 @@ origin:
   # that are named by address. Example: [registry.local, .example.org, 10.0.0.0/8].
   no-proxy: []
 
+# When a start asks the registry what a tag means. always: every time, so a tag does not start while its registry is down.
+# missing: only if the node has cached no version of the tag. never: an uncached image fails. Jobs and commands can override it.
+pull: always
+
 index:
   # Uncompressed bytes between seek points in new layer indexes. 0: 512KiB. The range is 64KiB to 64MiB. Smaller spans
   # make the index larger and random reads cheaper.

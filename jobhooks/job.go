@@ -20,6 +20,7 @@ type Job struct {
 	UID, GID  uint32
 	Image     string        // a reference, checked
 	Ready     control.Ready // how much of it to wait for
+	Pull      control.Pull  `json:",omitempty"` // empty: the site's setting applies
 	Hosts     []string      // of the job, in the scheduler's order
 	Here      string        // this node, empty where the hook runs on none
 	Restarts  int           // how often the job was queued again

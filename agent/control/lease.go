@@ -27,9 +27,6 @@ type LeaseEvent struct {
 	Image *LeasedImage `json:"image,omitempty"`
 	// Revoked says that an index has turned out to be wrong.
 	Revoked bool `json:"revoked,omitempty"`
-	// CachedOnly confirms that the agent has understood LeaseCondition.CachedOnly and will not download the image. Older agents never set
-	// it.
-	CachedOnly bool `json:"cachedOnly,omitempty"`
 }
 
 // A LeasedImage is what a mount needs besides the layers.
@@ -63,9 +60,6 @@ func HoldLease(ctx context.Context, socket string, q StageRequest, each func(Lea
 	defer c.Close()
 	seam.Set(c, seam.SocketsIn(ctx))
 	return listen(ctx, c, "Lease", q, func(e LeaseEvent) error {
-		if q.Condition.CachedOnly && !e.CachedOnly { // An older agent would download the image.
-			return Decline("")
-		}
 		each(e)
 		return nil
 	})
@@ -76,8 +70,8 @@ func serveLease(s *Server, ctx context.Context, c Caller, q StageRequest, send f
 	if !ok {
 		return Errorf(CodeOther, "this agent does not lease images")
 	}
-	if q.Condition.isTooLarge() || q.Condition.isSet() && len(q.Hosts) > 1 {
-		return Errorf(CodeUsage, "a lease's condition requires a single node, and may list at most %d abbreviated digests", maxCallerBlobs)
+	if q.Condition.CachedOnly && len(q.Hosts) > 1 {
+		return Errorf(CodeUsage, "a lease's condition requires a single node")
 	}
 	return lessor.Lease(ctx, c, q, send)
 }

@@ -62,20 +62,21 @@ type StageRequest struct {
 	// OwnFiles says that the mount stands in for the path, as for a shared directory. Any node fails if the path leads to other
 	// files there than on the node that has resolved it; with OwnFiles, a copy of an image file counts as another file too.
 	OwnFiles bool `json:"ownFiles,omitempty"`
-	// OwnCopy is the version of the image that the caller of Lease could start without the agent, if any. The lease then fails at once
-	// if the registry is unavailable and the agents lack the image.
+	// Pull says whether a cached version of a tag may start without the registry.
+	Pull Pull `json:"pull,omitempty"`
+	// OwnCopy is the version of the image of which the caller of Lease has all layers, if any. Unless the caller needs the registry
+	// to resolve a tag, the lease then fails at once if the registry is unavailable and the agents lack the image.
 	OwnCopy ztoc.Digest `json:"ownCopy,omitempty"`
 	// OwnCopyIsShared says that all of the job's nodes would read OwnCopy from one file system. It then serves only if the lease fails
 	// or the download stalls.
 	OwnCopyIsShared bool `json:"ownCopyIsShared,omitempty"`
-	// LastUsed is the version that the caller of Lease has last started on this node, and LastUsedSince when it first did so. During an
-	// outage, the lease fails instead of going back to the version that the agent gave the user before that.
-	LastUsed      ztoc.Digest `json:"lastUsed,omitempty"`
-	LastUsedSince time.Time   `json:"lastUsedSince,omitzero"`
-	// Wanted is the digest that the caller of Lease has resolved the tag to, if any. The agent then waits for a slow registry instead of
-	// falling back on another version.
+	// Known is the newest version of the tag that the caller of Lease knows, and KnownAt when the registry confirmed it. If Pull
+	// prefers the cache, no older version starts.
+	Known   ztoc.Digest `json:"known,omitempty"`
+	KnownAt time.Time   `json:"knownAt,omitzero"`
+	// Wanted is the digest that the caller of Lease has just resolved the tag to, if any.
 	Wanted ztoc.Digest `json:"wanted,omitempty"`
-	// ForCopy says that the caller of Lease does not run the image. The lease then does not change which version starts during an outage.
+	// ForCopy says that the caller of Lease copies the image, and does not run it.
 	ForCopy bool `json:"forCopy,omitempty"`
 	// IdleNodes is the number of other nodes that wait for the caller, because it is part of their batch script.
 	IdleNodes int `json:"idleNodes,omitempty"`

@@ -81,12 +81,12 @@ func TestCorrectedDigestsReplaceCachedOnes(t *testing.T) {
 	}
 
 	w.proxy.ResetLog()
-	w.open(st)
+	again := w.open(st)
 	if n := w.proxy.Count(registry.Match{Kind: registry.Blob}); n > 0 {
 		t.Errorf("%d blobs were fetched although the index is the same", n)
 	}
 	check(t, w.proxy.Down())
-	readFiles(t, w.open(st), series.Files(), nil)
+	readFiles(t, w.open(st, cachedAs(again)), series.Files(), nil)
 }
 
 func TestCorrectedDigestsOfADonor(t *testing.T) {

@@ -20,6 +20,7 @@ import (
 	"github.com/muster-hpc/muster/agent/internal/index/reuse"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/store"
+	"github.com/muster-hpc/muster/internal/outage"
 	"github.com/muster-hpc/muster/internal/startup"
 	"github.com/muster-hpc/muster/lazyfs"
 	"github.com/muster-hpc/muster/lazyfs/tree"
@@ -78,17 +79,13 @@ type Options struct {
 	OnFetch  func(fetch.Event) // told of each request to the origin; may be nil
 	// OnReadWait receives the time that programs have waited for data; see lazyfs.Config.OnReadWait.
 	OnReadWait func(added time.Duration)
-	// AskAlways forces a registry request even if the image is named by digest and is cached, because only the registry knows whether the
-	// credentials allow access.
-	AskAlways bool
-	// UsableOffline reports whether the caller would accept a cached image without the registry's confirmation. If not,
-	// a slow registry gets the full timeout. Nil: it would.
-	UsableOffline func(origin.Image) bool
-	// RefuseUnusable makes the call fail with origin.ErrUnreachable if the registry is unavailable and UsableOffline returns false. By
-	// default, the call returns the cached image anyway, with the Offline field set.
-	RefuseUnusable bool
-	// LastDigest is the manifest that the caller last got for the reference. If that image is cached, it takes the place
-	// of the store's own record of the tag. May be empty.
+	// Version is the digest to use for a tag, instead of asking the registry what it means now. May be empty.
+	Version ztoc.Digest
+	// Access says whether the registry must allow a cached image that is named by its digest or by Version.
+	Access AccessCheck
+	// Contact records whether the registry can be reached. May be the zero value.
+	Contact outage.Contact
+	// LastDigest is the version that the tag probably still has. If that image is cached, one HEAD request confirms it. May be empty.
 	LastDigest ztoc.Digest
 	// Unclaimed leaves it to Repo to keep the processes of this host from fetching the same twice: it is the agent, which claims what it
 	// fetches itself.
@@ -104,8 +101,7 @@ type Options struct {
 	// PeerIndexes returns the packed index, or nil, of each layer that has none in the store. Only Survey calls it, before
 	// it looks in the registry. May be nil.
 	PeerIndexes func(context.Context, origin.Image, []origin.Descriptor) [][]byte
-	// OnResolved may reject the image before any index or layer is fetched. The cache's entry for the tag then stays
-	// unchanged. May be nil.
+	// OnResolved may reject the image before any index or layer is fetched. May be nil.
 	OnResolved func(origin.Image) error
 	// Compare says that the image is surveyed only to compare its files with another's: nothing is pulled, and file digests
 	// are looked for even if the layer's index is cached.
@@ -116,7 +112,7 @@ type Options struct {
 	PatientPrefetch bool
 	Log             *slog.Logger
 
-	offline bool // resolving has found the registry unavailable
+	offline bool // see Image.Offline
 }
 
 func (o Options) withDefaults() Options {
@@ -138,7 +134,7 @@ func (o Options) notCached(what string, err error, more ...any) {
 type Image struct {
 	Resolved   origin.Image
 	Layers     []LayerReport
-	Offline    bool // the registry was unavailable, so the manifest comes from the cache
+	Offline    bool // the manifest comes from the cache, because of Options.Version or a failed AccessIfAvailable
 	Tree       tree.Totals
 	Notes      []string // explains which entries were left out of the root file system, and why
 	RawFiles   []RawFile

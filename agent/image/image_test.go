@@ -296,6 +296,9 @@ func TestRequireLazy(t *testing.T) {
 	}
 }
 
+// cachedAs opens the version of an earlier image, without the registry.
+func cachedAs(im *Image) func(*Options) { return func(o *Options) { o.Version = im.Resolved.Digest } }
+
 // TestOffline opens an image again while its registry is away.
 func TestOffline(t *testing.T) {
 	w := newWorld(t, "gzip-members")
@@ -306,7 +309,7 @@ func TestOffline(t *testing.T) {
 	if err := w.proxy.Down(); err != nil {
 		t.Fatal(err)
 	}
-	im := w.open(s)
+	im := w.open(s, cachedAs(first))
 	if !im.Offline {
 		t.Error("it does not say that the registry was not asked")
 	}

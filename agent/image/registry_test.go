@@ -122,15 +122,18 @@ func TestCachedImageCostsOneHEAD(t *testing.T) {
 	}
 }
 
-func TestCachedImageStartsWithoutRegistry(t *testing.T) {
+func TestOnlyADigestStartsWithoutRegistry(t *testing.T) {
 	for name, fault := range map[string]registry.Action{"reset": registry.Reset(), "429": registry.TooMany(0), "silent": registry.Hang()} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			w, s := worldWithLayer(t, zeroLayer(t, 1, 1)), newStore(t)
-			w.open(s)
+			first := w.open(s)
 			w.proxy.Inject(registry.Match{}, 0, fault)
-			if !w.openPromptly(s).Offline {
+			if !w.open(s, cachedAs(first), func(o *Options) { o.Access = AccessIfAvailable }).Offline {
 				t.Error("not reported as offline")
+			}
+			if _, err := w.try(s); !origin.Unavailable(err) {
+				t.Errorf("the tag: %v", err)
 			}
 		})
 	}

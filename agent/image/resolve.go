@@ -4,9 +4,12 @@ import (
 	"cmp"
 	"context"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"io"
+	"io/fs"
 	"log/slog"
+	"os"
 
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/store"
@@ -24,78 +27,142 @@ func Resolve(ctx context.Context, opts Options) (origin.Image, error) {
 	return r.Image, err
 }
 
+// An AccessCheck says whether the registry is asked for a cached image whose digest is known. Its answer cannot change the image, but
+// only the registry knows whether the credentials allow access.
+type AccessCheck int
+
+// The access checks.
+const (
+	AccessAssumed     AccessCheck = iota // no request is made
+	AccessIfAvailable                    // a short request is made, and only a refusal keeps the image from opening
+	AccessRequired                       // the registry is waited for, as for an uncached image
+)
+
 // A resolution is a resolved image and how it was obtained.
 type resolution struct {
 	origin.Image
-	offline bool  // from the cache, because the registry is unavailable
-	fetched int64 // bytes
+	offline bool  // see Image.Offline
+	fetched int64 // bytes of manifests and config; 0 if the image comes from the cache
 }
 
-// resolve resolves the reference to an image, and caches the result. If a version of the image is already cached, package
-// outage decides whether to use the cached version.
-func (o Options) resolve(ctx context.Context) (resolution, error) {
+// resolve resolves the reference to an image, and caches the result.
+func (o Options) resolve(ctx context.Context) (r resolution, err error) {
 	ref := o.Repo.Reference()
-	last, recorded, err := o.lastVersion(ref)
-	r := outage.Result{Image: last}
-	switch {
-	case err != nil:
-		r.Fetched = true
-		r.Image, err = o.Repo.Resolve(ctx, o.Platform)
-	case ref.Digest == "" || o.AskAlways: // a digest never changes its meaning
-		r, err = outage.Resolve(ctx, o.Repo, last, o.Platform, o.outageMode(last))
+	if digest := cmp.Or(ref.Digest, o.Version); digest != "" {
+		r, err = o.resolveDigest(ctx, ref, digest)
+	} else {
+		r, err = o.resolveTag(ctx, ref)
 	}
-	if err == nil {
-		err = o.accept(r.Image)
+	if err == nil && o.OnResolved != nil {
+		err = o.OnResolved(r.Image)
 	}
-	switch {
-	case err != nil:
-		return resolution{}, err
-	case r.Outage != nil:
-		o.Log.Warn(outage.Warning, "image", ref, "digest", r.Digest, "cause", r.Outage)
-		return resolution{Image: r.Image, offline: true}, nil
-	case r.Fetched:
-		o.cacheImage(r.Image, ref)
-		return resolution{Image: r.Image, fetched: int64(len(r.Manifest) + len(r.Config) + len(r.IndexManifest))}, nil
-	case !recorded:
-		o.cacheImage(r.Image, ref)
-	}
-	return resolution{Image: r.Image}, nil
-}
-
-// accept calls Options.OnResolved. A rejected image is cached under its digest only. Its layers will not be downloaded, so the tag
-// must keep pointing to the earlier version, which can still run during a registry outage.
-func (o Options) accept(img origin.Image) error {
-	if o.OnResolved == nil {
-		return nil
-	}
-	err := o.OnResolved(img)
 	if err != nil {
-		Keep(o.Store, img, o.Platform)
+		return resolution{}, err
 	}
-	return err
+	return r, nil
 }
 
-// lastVersion returns the cached image to which ref resolved last time. If Options.LastDigest names a different cached image than
-// the cache has recorded for ref, it returns that image, and recorded is false.
-func (o Options) lastVersion(ref origin.Reference) (_ origin.Image, recorded bool, _ error) {
-	cached, err := Cached(o.Store, ref, o.Platform)
-	if o.LastDigest != "" && o.LastDigest != cached.Digest && ref.Digest == "" {
-		if last, err := Cached(o.Store, ref.WithDigest(o.LastDigest), o.Platform); err == nil {
-			last.Ref = ref
-			return last, false, nil
+// resolveTag asks the registry what a tag means now, or reads a local image again.
+func (o Options) resolveTag(ctx context.Context, ref origin.Reference) (r resolution, err error) {
+	record := outage.TagOf(o.Store, uint32(os.Geteuid()), ref, o.Platform)
+	last, isCached := o.lastVersion(ref)
+	err = o.Contact.Ask(ctx, func(ctx context.Context) (err error) {
+		if isCached {
+			d, err := o.Repo.Digest(ctx, ref.Tag)
+			switch {
+			case origin.Unavailable(err):
+				return err
+			case err != nil: // some registries refuse only HEAD requests
+			case last.ResolvesFrom(d, o.Platform):
+				r = resolution{Image: last}
+				return nil
+			default:
+				record.Confirm(d) // the cached version is outdated, even if the download of the new one fails
+			}
+		}
+		r, err = downloaded(o.Repo.Resolve(ctx, o.Platform))
+		return err
+	})
+	if errors.Is(err, origin.ErrNotFound) {
+		record.Forget()
+	}
+	if err != nil {
+		return r, err
+	}
+	record.Confirm(r.Digest)
+	if cached, _ := Cached(o.Store, ref, o.Platform); r.fetched > 0 || cached.Digest != r.Digest {
+		o.cacheImage(r.Image, ref)
+	}
+	return r, nil
+}
+
+// lastVersion returns the cached image that a tag probably still means.
+func (o Options) lastVersion(ref origin.Reference) (_ origin.Image, isCached bool) {
+	if ref.IsLocal() {
+		return origin.Image{}, false
+	}
+	img, err := CachedVersion(o.Store, ref, o.LastDigest, o.Platform)
+	if err != nil {
+		img, err = Cached(o.Store, ref, o.Platform)
+	}
+	return img, err == nil
+}
+
+// resolveDigest returns one version of ref, from the cache if possible.
+func (o Options) resolveDigest(ctx context.Context, ref origin.Reference, digest ztoc.Digest) (r resolution, err error) {
+	cached, err := CachedVersion(o.Store, ref, digest, o.Platform)
+	head := func(ctx context.Context) error {
+		_, err := o.Repo.Digest(ctx, string(digest))
+		return err
+	}
+	switch {
+	case err != nil:
+	case o.Access == AccessAssumed:
+		return resolution{Image: cached, offline: o.Version != ""}, nil
+	case ref.IsLocal(): // reading it is the access check
+		return o.downloadDigest(ctx, ref, digest)
+	case o.Access == AccessRequired:
+		err = o.Contact.Ask(ctx, head)
+	default:
+		_, err = o.Contact.Try(ctx, head)
+		if origin.Unavailable(err) {
+			o.Log.Warn(outage.Warning, "image", ref, "digest", cached.Digest, "cause", err)
+			return resolution{Image: cached, offline: true}, nil
 		}
 	}
-	return cached, true, err
+	if err == nil || origin.Unavailable(err) {
+		return resolution{Image: cached}, err
+	}
+	return o.downloadDigest(ctx, ref, digest) // it is not cached, or the registry may refuse only HEAD requests
 }
 
-func (o Options) outageMode(last origin.Image) outage.Mode {
-	if o.UsableOffline == nil || o.UsableOffline(last) {
-		return outage.MayUseLast
+func (o Options) downloadDigest(ctx context.Context, ref origin.Reference, digest ztoc.Digest) (r resolution, err error) {
+	err = o.Contact.Ask(ctx, func(ctx context.Context) (err error) {
+		if ref.Digest != "" {
+			r, err = downloaded(o.Repo.Resolve(ctx, o.Platform))
+		} else {
+			r, err = downloaded(origin.ResolveDigest(ctx, o.Repo, digest, o.Platform, nil))
+		}
+		return err
+	})
+	if err == nil {
+		o.cacheImage(r.Image, ref.WithDigest(digest))
 	}
-	if o.RefuseUnusable {
-		return outage.MustConfirm
+	return r, err
+}
+
+func downloaded(img origin.Image, err error) (resolution, error) {
+	return resolution{Image: img, fetched: int64(len(img.Manifest) + len(img.Config) + len(img.IndexManifest))}, err
+}
+
+// CachedVersion returns the cached image with a digest, under the name ref. It fails if the digest is empty.
+func CachedVersion(st *store.Store, ref origin.Reference, digest ztoc.Digest, platform string) (origin.Image, error) {
+	if digest == "" {
+		return origin.Image{}, fs.ErrNotExist
 	}
-	return outage.PreferConfirm
+	img, err := Cached(st, ref.WithDigest(digest), platform)
+	img.Ref = ref
+	return img, err
 }
 
 // Cached returns what a reference last resolved to on this node, without asking whether that is still true.
@@ -155,12 +222,4 @@ func DecodeImage(b []byte, ref origin.Reference, platform string) (img origin.Im
 		return img, fmt.Errorf("image %s: %w", ref, err)
 	}
 	return img, nil
-}
-
-// LastUseKey names the store's record, of kind store.KindRef, of the manifest digest that a user last got for a reference
-// on this node. It is the source of Options.LastDigest.
-//
-// Deprecated: The record is private to muster's commands. Keep the digest of your last use yourself.
-func LastUseKey(uid uint32, ref origin.Reference, platform string) string {
-	return outage.LastUseOf(nil, uid, ref, platform).Key
 }

@@ -43,7 +43,7 @@ const maxSurveyed = 4 * WholeBelow
 // attached to an image do not cover layers smaller than WholeBelow.
 //
 // Survey uses these Options: Repo, Store, Platform, Layers, RequireLazy, SpanSize, Tool, NoIndex, IndexLocation, Requests, OnFetch,
-// OnResolved, PeerIndexes, Compare and Log. It uses Job only while the registry is unavailable.
+// OnResolved, PeerIndexes, Compare and Log. It uses Job only for an image that is Offline.
 func Survey(ctx context.Context, opts Options) (*Surveyed, error) {
 	o := opts.withDefaults()
 	file := o.cacheFile()

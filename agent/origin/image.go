@@ -114,6 +114,11 @@ func (i Image) Reread(ref Reference, platformSpec string) (Image, error) {
 	return i, err
 }
 
+// ResolvesFrom reports whether a digest leads to the image on a platform.
+func (i Image) ResolvesFrom(d ztoc.Digest, platform string) bool {
+	return i.checkResolvesFrom(d, platform) == nil
+}
+
 // checkResolvesFrom checks that the digest from resolves to the image for a platform. It must be the digest of the
 // manifest, or of an index that leads to the manifest.
 func (i Image) checkResolvesFrom(from ztoc.Digest, platformSpec string) error {

@@ -304,5 +304,5 @@ func (r *remote) Tags(ctx context.Context) ([]string, error) {
 // not count as a pull, and which also verifies the caller's access.
 func Revalidate(ctx context.Context, repo Repository, img Image, platform string) (bool, error) {
 	d, err := repo.Digest(ctx, repo.Reference().target())
-	return err == nil && img.checkResolvesFrom(d, platform) == nil, err
+	return err == nil && img.ResolvesFrom(d, platform), err
 }

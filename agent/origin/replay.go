@@ -14,7 +14,7 @@ func Replay(ctx context.Context, repo Repository, d ztoc.Digest, platform string
 }
 
 // ResolveDigest resolves the digest d of repo, and downloads only the manifests for which cached has no verified copy. Registries count
-// those downloads against their pull limits.
+// those downloads against their pull limits. cached may be nil.
 func ResolveDigest(ctx context.Context, repo Repository, d ztoc.Digest, platform string, cached func(ztoc.Digest) (Manifest, bool)) (Image, error) {
 	img, err := resolve(ctx, cachedManifests{repo, cached}, repo.Reference(), string(d), platform)
 	if r, ok := repo.(*remote); ok && err == nil {
@@ -29,6 +29,9 @@ type cachedManifests struct {
 }
 
 func (c cachedManifests) Manifest(ctx context.Context, digest string) (Manifest, error) {
+	if c.cached == nil {
+		return c.Repository.Manifest(ctx, digest)
+	}
 	if m, ok := c.cached(ztoc.Digest(digest)); ok {
 		return m, nil
 	}

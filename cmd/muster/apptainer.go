@@ -166,7 +166,7 @@ func (a *app) pull(ctx context.Context, ref, file, platform string, replace bool
 func (a *app) writeSIF(ctx context.Context, ref, file string, replace bool, o image.Options) error {
 	defer render.Opening(a.notes(), ref, o.Progress.Snapshot)()
 	opener := a.opener()
-	opener.Confirmed, opener.Pulls = true, true
+	opener.Pulls = true
 	img, err := opener.Open(ctx, nil, ref, o)
 	if err != nil {
 		return err

@@ -34,6 +34,7 @@ func (a *app) completeValues(c *cobra.Command) {
 }
 
 var flagValues = map[string]cobra.CompletionFunc{
+	"pull":     oneOf("always", "missing", "never"),
 	"ready":    oneOf("mounted", "warm", "complete"),
 	"dialect":  oneOf("docker", "apptainer"),
 	"by":       oneOf("run", "image", "cluster"),

@@ -28,6 +28,8 @@ command cannot be executed and 127 if it is not found.
 
 IMAGE is a Docker reference (debian:12, ghcr.io/org/app@sha256:…), an OCI layout
 (oci:/path[:tag]), an image file or a sandbox (./dir). ENV, ENTRYPOINT, CMD and WORKDIR act as in Docker.
+A tag means what its registry says now. --pull=missing starts a cached version without asking,
+and --pull=never fails if there is none.
 
 The command sees the image, a minimal /dev, its own processes, and the host's network,
 /dev/shm, /sys (read-only), /etc/resolv.conf and /etc/hosts. Writes to the image are kept

@@ -54,7 +54,7 @@ LIST is a host list such as node[01-16],login1. If names do not resolve, add add
 			if q.Ready, err = control.ParseReady(ready); err != nil {
 				return usage(err)
 			}
-			q.Image, q.Within = args[0], launch.Current().Job
+			q.Image, q.Within, q.Pull = args[0], launch.Current().Job, a.cfg.PullPolicy()
 			q.IdleNodes = launch.Environment(os.Environ()).IdleNodes()
 			return a.stage(cmd.Context(), q)
 		},

@@ -24,7 +24,7 @@ func upgradeAndRollback(t *testing.T, test func(t *testing.T, writer, reader str
 
 // A rebuilt image whose changed parts one version has cached opens whole with the other, without the registry.
 func TestReusedFilesAfterUpgradeAndRollback(t *testing.T) {
-	const read = `muster mount $V2 m >/dev/null; cat m/data/changed; cat m/data/* | sha256sum; muster umount m`
+	const read = `MUSTER_PULL=missing muster mount $V2 m >/dev/null; cat m/data/changed; cat m/data/* | sha256sum; muster umount m`
 	upgradeAndRollback(t, func(t *testing.T, writer, reader string) {
 		s := newSession(t)
 		for _, o := range s.run(writer, `

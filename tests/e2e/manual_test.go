@@ -50,10 +50,6 @@ func outputPattern(line string) string {
 	return ` *` + line + "\n+"
 }
 
-// slowRegistryWarning matches the warning that muster prints when it falls back on a cached image. muster falls back if the registry does
-// not respond within two seconds, which can happen on a busy machine.
-var slowRegistryWarning = regexp.MustCompile(`(?m)^muster: .*the registry is unavailable; using .*\n`)
-
 // followPage calls followPageAs with a new user and an image from the test registry.
 func followPage(t *testing.T, name, bin string) {
 	followPageAs(t, newApptainerUser(t), name, bin, image(t, "debian-python"))
@@ -80,7 +76,6 @@ func followPageAs(t *testing.T, u apptainerUser, name, bin, ref string) {
 	}
 	r := u.mustBash(script)
 	output := regexp.MustCompile(`(?m)^INFO: .*\n`).ReplaceAllString(r.stdout, "") // Apptainer's, about its installation
-	output = slowRegistryWarning.ReplaceAllString(output, "")
 	if !regexp.MustCompile(`\A` + shown + `\z`).MatchString(output) {
 		t.Errorf("the output does not match %s:\n%s", shown, r.stdout)
 	}

@@ -25,7 +25,7 @@ func TestReleaseSharesApptainersCache(t *testing.T) {
 				t.Errorf("the registry has sent %d bytes", sent)
 			}
 			s.proxy.Down()
-			s.download(later+"MUSTER_ORIGIN_RESOLVE_PATIENCE=1s "+readData, "in the image")
+			s.download(later+"MUSTER_PULL=missing MUSTER_ORIGIN_RESOLVE_PATIENCE=1s "+readData, "in the image")
 		})
 	}
 }

@@ -359,9 +359,7 @@ func TestNumpy(t *testing.T) {
 			digest := strings.TrimSuffix(through(p, plain), ":latest") + "@" + s.Digest
 			p.Down()
 			check(h, "offline by digest", digest)
-			if s := check(h, "offline by tag", "--origin-resolve-patience", "1s", through(p, plain)); !s.Offline {
-				t.Error("the report does not say that the origin was not asked")
-			}
+			check(h, "offline by tag", "--pull=missing", through(p, plain))
 		})
 	}
 }

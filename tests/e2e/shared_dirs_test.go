@@ -24,7 +24,6 @@ func (u apptainerUser) expectShared(script string, want ...string) {
 	dir := tempDir(u.t, u.user)
 	got := strings.ReplaceAll(u.bash(dir, sharedPrelude+script).stdout, dir+"/shared", "$S")
 	got = progressLine.ReplaceAllString(got, "")
-	got = slowRegistryWarning.ReplaceAllString(got, "")
 	if got != strings.Join(want, "\n")+"\n" {
 		u.t.Errorf("%s\nprints\n%swant\n%s", script, got, strings.Join(want, "\n"))
 	}

@@ -152,14 +152,25 @@ func TestWrapperDuringOutage(t *testing.T) {
 	push("version 2")
 	down := registry.Answer(http.StatusServiceUnavailable, "down")
 	s.proxy.Inject(registry.Match{Kind: registry.Manifest, Method: http.MethodGet}, 0, down)
-	if r, _ := s.measure(s.dir, activate+"MUSTER_ORIGIN_RESOLVE_PATIENCE=3s "+readData); r.code == 0 && !strings.Contains(r.stderr, "using the cached version") {
-		t.Errorf("the old version runs without a warning: %+v", r)
+	for _, pull := range []string{"always", "missing", "never"} {
+		if r, _ := s.measure(s.dir, activate+"MUSTER_ORIGIN_RESOLVE_PATIENCE=1s MUSTER_PULL="+pull+" "+readData); r.code == 0 {
+			t.Errorf("the replaced version runs with the policy %s: %+v", pull, r)
+		}
 	}
 	s.proxy.Clear()
 	s.download(activate+"apptainer pull a.sif $IMAGE", "is written to")
-	s.proxy.Inject(registry.Match{}, 0, down)
-	s.download(activate+"MUSTER_ORIGIN_RESOLVE_PATIENCE=1s "+readData, "using the cached version.*version 2")
-	s.download(activate+"MUSTER_ORIGIN_RESOLVE_PATIENCE=1h "+readData, "using the cached version.*version 2") // only the first start retries
+	noError(t, s.proxy.Down())
+	if r, _ := s.measure(s.dir, activate+"MUSTER_ORIGIN_RESOLVE_PATIENCE=1s "+readData); r.code == 0 {
+		t.Errorf("a node that has reached the registry starts a tag without it: %+v", r)
+	}
+	s.download(activate+"MUSTER_PULL=missing "+readData, "version 2")
+	const withoutRoute = activate + "export MUSTER_STORE_DIR=$HOME/node2\n"
+	s.download(withoutRoute+"MUSTER_ORIGIN_RESOLVE_PATIENCE=1s "+readData, `using the cached version.*\(sha256:.*version 2`)
+	s.download(withoutRoute+"MUSTER_ORIGIN_RESOLVE_PATIENCE=1h "+readData, "using the cached version.*version 2") // only the first start retries
+	for _, verb := range []string{"pull", "build"} {
+		s.download(withoutRoute+"apptainer "+verb+" "+verb+".sif $IMAGE && apptainer exec "+verb+".sif cat /opt/data", "using the cached version.*version 2")
+	}
+	noError(t, s.proxy.Up())
 
 	push("version 3")
 	s.proxy.Clear()
@@ -181,7 +192,7 @@ func TestWrappedStepRunsOneVersionInAnOutage(t *testing.T) {
 		return activate + "export MUSTER_ORIGIN_RESOLVE_PATIENCE=1s APPTAINER_CACHEDIR=$HOME/" + node + " MUSTER_STORE_DIR=$HOME/store-" + node + "\n"
 	}
 	inStep := func(node string) string {
-		return on(node) + "export MUSTER_RUN_SHARE=false SLURM_JOB_ID=7 SLURM_STEP_ID=0 SLURM_STEP_NODELIST=n[1-3] SLURMD_NODENAME=" + node + "\n"
+		return on(node) + "export MUSTER_PULL=missing MUSTER_RUN_SHARE=false SLURM_JOB_ID=7 SLURM_STEP_ID=0 SLURM_STEP_NODELIST=n[1-3] SLURMD_NODENAME=" + node + "\n"
 	}
 	const pull = "apptainer pull a.sif $IMAGE"
 	s := newCacheSite(t, push("version 1"))

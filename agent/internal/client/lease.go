@@ -243,7 +243,7 @@ func (l *Lease) keep(ctx context.Context, q control.StageRequest, progress *imag
 		return
 	}
 	// The job's other nodes are not starting now, and the tag may have moved.
-	q.Hosts, q.Condition.CallerHas, q.OwnCopy, q.Wanted = nil, nil, "", ""
+	q.Hosts, q.OwnCopy, q.Wanted = nil, "", ""
 	q.Waited = -1 // the program is already running
 	if ref := first.resolved.Ref; !ref.IsFile() {
 		q.Image = ref.WithDigest(first.resolved.Digest).String()

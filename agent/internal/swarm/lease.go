@@ -34,7 +34,6 @@ func (sw *Swarm) Lease(ctx context.Context, c control.Caller, q control.StageReq
 	request.OwnCopy, request.ForCopy, request.IdleNodes = q.OwnCopy, q.ForCopy, idleNodesOf(q)
 	request.OwnCopyIsShared, request.Setup = q.OwnCopyIsShared, min(max(q.Setup, 0), progress.MaxWaited)
 	request.Resumed = q.Waited < 0 && len(q.Hosts) == 0 && sw.Resolver.HasStarted(request)
-	request.Outdated = sw.Resolver.ReplacedBy(request, q.LastUsed, q.LastUsedSince)
 	if q.Condition.CachedOnly {
 		return sw.leaseCached(ctx, c, request, send)
 	}
@@ -53,7 +52,6 @@ func (sw *Swarm) leaseCached(ctx context.Context, c control.Caller, request reso
 			if e.Image == nil && !e.Revoked {
 				return nil
 			}
-			e.CachedOnly = true
 			return send(e)
 		})
 		sw.Log.Debug("the lease of a cached image has ended", "image", request.Image, "cause", err)

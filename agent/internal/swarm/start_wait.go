@@ -2,12 +2,14 @@ package swarm
 
 import (
 	"cmp"
+	"errors"
 	"strings"
 	"time"
 
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/internal/swarm/resolve"
 	"github.com/muster-hpc/muster/agent/internal/swarm/telemetry"
+	"github.com/muster-hpc/muster/internal/outage"
 )
 
 // A callersWait is what a command has waited before it sent its request.
@@ -83,8 +85,10 @@ func (j *Job) addWaits(r *control.Record) {
 		}
 	}
 	isUnfinished := s.Phase != control.PhaseDone
+	hasNoRoute := q.OwnCopy != "" && outage.IsNoRoute(errors.New(s.Error))
+	fallsBack := q.CallerCanStart() || hasNoRoute
 	switch {
-	case q.OwnCopy != "" && s.Phase == control.PhaseFailed && s.Code == control.CodeUnreachable:
+	case fallsBack && s.Phase == control.PhaseFailed && s.Code == control.CodeUnreachable:
 		s.Offline, s.Fallback = true, "the start fell back on the user's cached copy: "+s.Error
 	case isUnfinished && j.ranOwnCopy.Load():
 		s.Fallback = cmp.Or(s.Fallback, "the user's cached copy was started, without waiting for the agent's download")

@@ -2,6 +2,7 @@ package swarm
 
 import (
 	"context"
+	"crypto/rand"
 	"fmt"
 	"os"
 	"regexp"
@@ -13,8 +14,10 @@ import (
 	"github.com/muster-hpc/muster/agent/internal/swarm/resolve"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/store"
+	"github.com/muster-hpc/muster/internal/outage"
 	"github.com/muster-hpc/muster/peer"
 	"github.com/muster-hpc/muster/planner"
+	"github.com/muster-hpc/muster/ztoc"
 )
 
 // MayActForOthers reports whether a caller may stage, unstage and inspect other users' jobs.
@@ -65,6 +68,12 @@ func (sw *Swarm) RequestOf(ctx context.Context, c control.Caller, q control.Stag
 	if o.Ready, err = control.ParseReady(string(q.Ready)); err != nil {
 		return o, &control.Error{Text: err.Error(), Code: control.CodeUsage}
 	}
+	if o.Pull, err = control.ParsePull(string(q.Pull)); err != nil {
+		return o, &control.Error{Text: err.Error(), Code: control.CodeUsage}
+	}
+	if known, err := ztoc.ParseDigest(string(q.Known)); err == nil {
+		o.Known = outage.Version{Digest: known, Confirmed: q.KnownAt}
+	}
 	if o.Hosts, err = sw.hostsOf(ctx, q); err != nil {
 		return o, err
 	}
@@ -89,10 +98,28 @@ func (sw *Swarm) RequestOf(ctx context.Context, c control.Caller, q control.Stag
 		o.StagedOn, o.Within, o.IdleNodes = sw.o.Name, q.Within, idleNodesOf(q)
 	}
 	// A job with a name of its own keeps its version, and nodes that are asked one by one could disagree.
-	if ref.File != "" && q.Job == "" && q.Revision == "" && !q.Here && !q.Announce {
-		o.Revision = o.FileRevision(ctx)
+	if q.Job == "" && q.Revision == "" && !q.Here && !q.Announce {
+		o.Revision = sw.currentRevision(ctx, o, ref)
 	}
 	return o, nil
+}
+
+// currentRevision returns the Revision with which a request joins an earlier one only if its file or tag is unchanged.
+func (sw *Swarm) currentRevision(ctx context.Context, q resolve.Request, ref origin.Reference) string {
+	if ref.File != "" {
+		return q.FileRevision(ctx)
+	}
+	earlier := slices.DeleteFunc(sw.JobsOf(q.Job, int64(q.UID)), func(j *Job) bool { return j.Plan() == nil })
+	if len(earlier) == 0 || ref.Digest != "" {
+		return ""
+	}
+	current := sw.Resolver.Current(ctx, q)
+	for _, j := range earlier {
+		if j.Plan().Spec.Manifest == current {
+			return j.Request().Revision
+		}
+	}
+	return rand.Text()
 }
 
 const defaultNamePrefix = "muster-"

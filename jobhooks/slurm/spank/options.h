@@ -6,6 +6,7 @@ OPTION("image-bind", "SRC[:DST[:FLAGS]],...", "bind-mount host paths; flags are 
 OPTION("container-mounts", "SRC[:DST[:FLAGS]],...", "bind-mount host paths; flags are joined by '+'")
 OPTION("image-mount", "IMAGE:/PATH,...", "mount a directory, an OCI artifact or another image, read-only")
 OPTION("image-ready", "LEVEL", "how much of the image to wait for: mounted, warm or complete")
+OPTION("image-pull", "POLICY", "when to ask the registry what a tag means: always, missing or never")
 OPTION("image-workdir", "PATH", "working directory in the container")
 OPTION("container-workdir", "PATH", "working directory in the container")
 OPTION("image-env", "NAME,...", "variables whose value in the job overrides the image's")

@@ -78,18 +78,28 @@ func busyRegistry(c *cell) {
 	j.end()
 }
 
-// startsOffline checks that a cached image starts without its registry, and that the job says so once.
-func startsOffline(c *cell) {
+// tagIsCurrent checks that a job runs what its tag means now, however slow the registry is. On request, the newest cached version starts
+// without the registry.
+func tagIsCurrent(c *cell) {
+	down := registry.Answer(http.StatusServiceUnavailable, "")
+	runCached := func(src *source) {
+		c.site.Origin.Inject(src.allRequests(), 0, down)
+		src.pull = "missing"
+		settings := ""
+		if c.route.isCommand() {
+			settings = "export MUSTER_PULL=missing"
+		}
+		j := c.submit(src, settings)
+		j.start(stepOptions{}).read(src.version, src.early, src.late).end()
+		j.end()
+	}
 	src := c.newSource(small)
 	c.runJob(src, stepOptions{}, src.early, src.late)
-	c.site.Origin.Inject(src.allRequests(), 0, registry.Answer(http.StatusServiceUnavailable, ""))
-	j := c.submit(src)
-	s := j.start(stepOptions{}).read(src.early, src.late)
-	s.end()
-	j.end()
-	if n := strings.Count(s.output(), "the registry is unavailable"); n != 1 {
-		c.errorf("the step warned %d times: %s", n, s.output())
-	}
+	src.writeNewVersion()
+	c.site.Origin.Inject(src.allRequests(), 2, down)
+	c.site.Origin.Inject(src.allRequests(), 1, registry.Delay(3*time.Second))
+	c.runJob(src, stepOptions{}, src.version, src.early, src.late)
+	runCached(src)
 	if !c.agents || !c.route.isCommand() {
 		return
 	}
@@ -112,8 +122,7 @@ func startsOffline(c *cell) {
 		c.runJob(src, stepOptions{}, src.early, src.late)
 		src.writeNewVersion()
 		runWithoutAgents(src)
-		c.site.Origin.Inject(src.allRequests(), 0, registry.Answer(http.StatusServiceUnavailable, ""))
-		c.runJob(src, stepOptions{}, src.version)
+		runCached(src)
 	})
 }
 

@@ -40,7 +40,7 @@ var promises = []promise{
 		return ""
 	}},
 	{name: "busy registry", check: busyRegistry, whyNot: unlessImage("a shared directory has no registry")},
-	{name: "offline", check: startsOffline, whyNot: func(c column) string {
+	{name: "current tag", check: tagIsCurrent, whyNot: func(c column) string {
 		return cmp.Or(unlessImage("a shared directory has no registry")(c), exceptContainerd("containerd resolves the tag by itself")(c))
 	}},
 	{name: "fallback is told", check: fallbackIsTold, whyNot: func(c column) string {

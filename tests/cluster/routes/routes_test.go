@@ -73,12 +73,18 @@ func slurmOptions(src *source) string {
 	if src.kind == sharedDirectory {
 		return "--export=ALL,MUSTER_SHARED_DIRS=" + src.directory
 	}
+	if src.pull != "" {
+		return "--image-pull=" + src.pull + " --image=" + src.image
+	}
 	return "--image=" + src.image
 }
 
 func fluxOptions(src *source) string {
 	if src.kind == sharedDirectory {
 		return "--env=MUSTER_SHARED_DIRS=" + src.directory
+	}
+	if src.pull != "" {
+		return "-o muster.pull=" + src.pull + " -o muster.image=" + src.image
 	}
 	return "-o muster.image=" + src.image
 }

@@ -45,6 +45,7 @@ type source struct {
 	name string
 	// image is a registry reference or the path of a SIF. A directory contains no programs, so a directory source uses programsImage.
 	image     string
+	pull      string // the pull policy that jobs ask for; empty for the default
 	directory string // empty unless the source is a directory
 
 	// Every source contains three files, named "version", "early" and "late". Tests that imitate a short job read only "early".

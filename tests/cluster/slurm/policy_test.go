@@ -3,7 +3,6 @@ package slurm_test
 import (
 	"os"
 	"path/filepath"
-	"slices"
 	"strings"
 	"syscall"
 	"testing"
@@ -91,9 +90,7 @@ func testPolicy(c *cluster) {
 		}
 		c.must(c.Nodes[0].Signal(syscall.SIGSTOP))
 		c.must(os.WriteFile(home+"/go", nil, 0o644))
-		// On a busy machine the registry may take over 2 s to confirm the cached image, and the step then says so.
-		isOutageWarning := func(line string) bool { return strings.Contains(line, "using the image as it was resolved before") }
-		c.same(slices.DeleteFunc(c.finished(id, out), isOutageWarning), "h1 policy")
+		c.same(c.finished(id, out), "h1 policy")
 		c.clean()
 		c.must(c.Nodes[0].Signal(syscall.SIGCONT))
 		c.must(c.Ctl.Signal(syscall.SIGCONT))

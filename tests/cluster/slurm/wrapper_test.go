@@ -177,7 +177,7 @@ func TestApptainerJobWithoutInstallation(t *testing.T) {
 
 	// The cached SIF is shared in an outage too.
 	s.must(s.Origin.Down())
-	s.job(`APPTAINER_CACHEDIR=$PWD/sifs MUSTER_ORIGIN_RESOLVE_PATIENCE=3s srun --ntasks-per-node=1 -n4 `+
+	s.job(`APPTAINER_CACHEDIR=$PWD/sifs MUSTER_PULL=missing srun --ntasks-per-node=1 -n4 `+
 		`sh -c 'singularity exec docker://`+s.ref+` sh -c : 2>&1 | grep -c "oci-tmp/.* is mounted"'`, "1", "1", "1", "1")
 }
 

@@ -120,18 +120,51 @@ func (z *Authorizer) IsPublic(d ztoc.Digest) bool {
 	return age < publicTTL && age > -clockSkew
 }
 
+func user(uid uint32) string { return fmt.Sprint("uid ", uid) }
+
+// refusalKey names the verdict on the whole repository of an image. It exists only after a refusal, and overrides the approvals of the
+// repository's images, which cannot be listed.
+func refusalKey(image, who string) string {
+	ref, _ := origin.ParseReference(image) // validated with the request
+	return verdictKey(ref.Name(), who)
+}
+
 // AllowImage records that the registry served an image (name@digest) to a user, or anonymously.
 func (z *Authorizer) AllowImage(image string, uid uint32, anonymous bool) {
-	who := fmt.Sprint("uid ", uid)
+	who := user(uid)
 	if anonymous {
 		who = anybody
 	}
 	z.save(verdictKey(image, who), "yes")
+	z.ClearRefusal(image, uid, anonymous)
 }
 
-// ImageAllowed reports whether the registry has ever allowed a user an image. It applies while the registry is down.
+// RefuseUser records that the registry has refused a user an image. That cancels the user's approvals in its repository.
+func (z *Authorizer) RefuseUser(image string, uid uint32) { z.save(refusalKey(image, user(uid)), "no") }
+
+// RefuseAnonymous records that the registry has refused an image without credentials, so its repository is no longer public.
+func (z *Authorizer) RefuseAnonymous(image string) { z.save(refusalKey(image, anybody), "no") }
+
+// ClearRefusal records that the registry has served an image of a repository to a user again.
+func (z *Authorizer) ClearRefusal(image string, uid uint32, anonymous bool) {
+	_ = z.cache.Store.Delete(store.KindRef, refusalKey(image, user(uid))) // there is seldom one
+	if anonymous {
+		_ = z.cache.Store.Delete(store.KindRef, refusalKey(image, anybody))
+	}
+}
+
+// IsRefused reports whether the registry's last answer to a user for an image's repository was a refusal.
+func (z *Authorizer) IsRefused(image string, uid uint32) bool { return z.isRefused(image, user(uid)) }
+
+func (z *Authorizer) isRefused(image, who string) bool {
+	verdict, _ := z.cache.ReadFile(store.KindRef, refusalKey(image, who), 8)
+	return string(verdict) == "no"
+}
+
+// ImageAllowed reports whether the registry has allowed a user an image, and not refused it since. It applies while the registry is down.
 func (z *Authorizer) ImageAllowed(image string, uid uint32) bool {
-	return !z.allowedAt(image, anybody).IsZero() || !z.allowedAt(image, fmt.Sprint("uid ", uid)).IsZero()
+	isApproved := !z.allowedAt(image, anybody).IsZero() || !z.allowedAt(image, user(uid)).IsZero()
+	return isApproved && !z.IsRefused(image, uid)
 }
 
 // ImagePublic reports whether the registry recently served an image anonymously.
@@ -140,6 +173,9 @@ func (z *Authorizer) ImagePublic(image string) bool {
 }
 
 func (z *Authorizer) allowedAt(image, who string) (at time.Time) {
+	if z.isRefused(image, who) {
+		return at
+	}
 	if f, err := z.cache.Store.Get(store.KindRef, verdictKey(image, who)); err == nil {
 		defer f.Close()
 		if st, err := f.Stat(); err == nil {

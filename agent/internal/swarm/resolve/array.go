@@ -7,11 +7,11 @@ import (
 	"sync"
 	"time"
 
+	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/internal/stopwatch"
 	"github.com/muster-hpc/muster/peer"
-	"github.com/muster-hpc/muster/ztoc"
 )
 
 // All jobs of an array must get the same image, although they start on different nodes and perhaps hours apart. One
@@ -19,10 +19,7 @@ import (
 // need credentials are resolved by each job.
 var arrayRPC = peer.Question[arrayRequest, string]{Name: "Array", Timeout: 30 * time.Second}
 
-const (
-	arrayTTL           = 7 * 24 * time.Hour
-	cachedArrayTimeout = 5 * time.Second
-)
+const arrayTTL = 7 * 24 * time.Hour
 
 type arrayRequest struct {
 	Array    string `json:"array"`
@@ -33,15 +30,9 @@ type arrayRequest struct {
 
 // arrayImage returns the request's image, pinned to its array's digest if there is one.
 func (r *Resolver) arrayImage(ctx context.Context, q Request, originWait *stopwatch.Stopwatch) (ref string) {
-	if q.Array == "" || !q.Anonymous() {
+	usesCache := q.Pull == control.PullNever || r.startsWithoutRegistry(q)
+	if q.Array == "" || !q.Anonymous() || usesCache {
 		return q.Image
-	}
-	// This node has a cached copy, so limit the wait. The node that resolves the array's image may have no copy, and may be waiting
-	// for a registry that is down.
-	if r.lastUse(q).Digest() != "" {
-		var cancel context.CancelFunc
-		ctx, cancel = context.WithTimeout(ctx, cachedArrayTimeout)
-		defer cancel()
 	}
 	var err error
 	n, ask := r.Node, arrayRequest{q.Array, q.Image, q.Platform, q.UID}
@@ -89,43 +80,23 @@ func (r *Resolver) handleArray(ctx context.Context, _ string, q arrayRequest) (s
 		if err = cmp.Or(r.Allowed(q.Image), err); err != nil {
 			return "", 0, err
 		}
-		o := r.imageOptions(Request{Image: q.Image, Platform: q.Platform, UID: q.UID})
-		repo := new(watchedRepository)
-		if repo.Repository, err = r.Repository(ref.String(), nil); err != nil {
+		o, err := r.imageOptions(Request{Image: q.Image, Platform: q.Platform, UID: q.UID}, ref)
+		if err != nil {
 			return "", 0, err
 		}
-		o.Repo, o.Platform = repo, q.Platform
+		o.Access = image.AccessRequired
+		o.Repo, err = r.Repository(ref.String(), nil)
+		if err != nil {
+			return "", 0, err
+		}
 		img, err := image.Resolve(r.ctx, o)
-		if err = cmp.Or(err, repo.outage); err != nil { // the jobs' own nodes may reach the registry
+		if err != nil {
 			return "", 0, err
 		}
 
 		// Prefer the digest of the image index, through which attached artifacts are found.
 		return ref.WithDigest(cmp.Or(img.IndexDigest, img.Digest)).String(), arrayTTL, nil
 	})
-}
-
-// A watchedRepository notes an outage, during which image.Resolve answers from the cache.
-type watchedRepository struct {
-	origin.Repository
-	outage error
-}
-
-func (w *watchedRepository) Digest(ctx context.Context, target string) (ztoc.Digest, error) {
-	d, err := w.Repository.Digest(ctx, target)
-	return d, w.note(err)
-}
-
-func (w *watchedRepository) Resolve(ctx context.Context, platform string) (origin.Image, error) {
-	img, err := w.Repository.Resolve(ctx, platform)
-	return img, w.note(err)
-}
-
-func (w *watchedRepository) note(err error) error {
-	if origin.Unavailable(err) {
-		w.outage = err
-	}
-	return err
 }
 
 // Direct resolves a reference for this node's platform, outside any job.

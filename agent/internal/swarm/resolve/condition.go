@@ -1,81 +1,30 @@
 package resolve
 
 import (
-	"cmp"
 	"context"
-	"errors"
 	"slices"
-	"time"
 
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/internal/swarm/authz"
 	"github.com/muster-hpc/muster/agent/origin"
-	"github.com/muster-hpc/muster/internal/outage"
 	"github.com/muster-hpc/muster/ztoc"
 )
 
-// checkRegistry fails a lease at once if its caller has a copy of the image, this node knows no usable version, and the registry is unavailable.
-// So it does for a pull if the last attempt has failed too, because the user may have a proxy that the agent lacks, and for a
-// caller that has just found a new version.
+// CallerCanStart reports whether the holder of a lease has the image, and needs no registry to know that it is the right version.
+func (q Request) CallerCanStart() bool {
+	return q.OwnCopy != "" && (q.Wanted != "" || !q.resolvesTag())
+}
+
+// checkRegistry fails a lease at once if its caller can start the image, this node cannot, and the registry is unavailable.
 func (r *Resolver) checkRegistry(ctx context.Context, q Request, repo origin.Repository) error {
-	ref := repo.Reference()
-	needsRegistry := func() bool { return q.Wanted != "" || r.lastCached(q) == "" } // reads a manifest
-	hasOnlyCopy := r.hasOtherCopy(q) && needsRegistry() && !r.hasOwnCopysVersion(q, ref)
-	failedBefore := q.ForCopy && q.Delegation == "" && r.unreachable.Has(ref.Registry)
-	isCallerFaster := q.Waited > 0 && q.Waited < quickLookup && r.hasUnwantedVersion(q, ref)
-	if !hasOnlyCopy && !failedBefore && !isCallerFaster {
+	if !q.CallerCanStart() || r.startsWithoutRegistry(q) {
 		return nil
 	}
 	return q.probe(ctx, func(ctx context.Context) error {
-		_, err := repo.Digest(ctx, cmp.Or(string(ref.Digest), ref.Tag))
+		_, err := repo.Digest(ctx, string(q.OwnCopy))
 		return err
 	})
-}
-
-// quickLookup is the time within which a caller's own lookup shows that the registry is not merely slow.
-const quickLookup = time.Second
-
-// hasUnwantedVersion reports whether the caller has resolved the tag to another version than this node gave it last.
-func (r *Resolver) hasUnwantedVersion(q Request, ref origin.Reference) bool {
-	if q.Wanted == "" {
-		return false
-	}
-	last, err := image.Cached(r.Image.Store, ref.WithDigest(r.lastUse(q).Digest()), q.Platform)
-	return err == nil && !outage.IsWanted(last, q.Wanted)
-}
-
-// hasOtherCopy reports whether the caller can start a version that this node has not given it last.
-func (r *Resolver) hasOtherCopy(q Request) bool {
-	return q.OwnCopy != "" && q.OwnCopy != r.lastCached(q)
-}
-
-// lastCached returns the version that this node has given the user last, unless its manifest has left the cache.
-func (r *Resolver) lastCached(q Request) ztoc.Digest {
-	last := r.lastUse(q).Digest()
-	if last == "" {
-		return ""
-	}
-	ref, _ := origin.ParseReference(q.Image) // validated with the request
-	if _, err := image.Cached(r.Image.Store, ref.WithDigest(last), q.Platform); err != nil {
-		return ""
-	}
-	return last
-}
-
-// hasOwnCopysVersion reports whether this node can start the caller's version without the registry.
-func (r *Resolver) hasOwnCopysVersion(q Request, ref origin.Reference) bool {
-	img, err := image.Cached(r.Image.Store, ref, q.Platform)
-	return err == nil && img.Digest == q.OwnCopy && len(r.missingLayers(img)) == 0 && r.usableOffline(q, img) && !q.ForCopy
-}
-
-// noteReachability remembers for an hour that a registry could not be reached, or forgets that.
-func (r *Resolver) noteReachability(registry string, err error) {
-	var ttl time.Duration
-	if errors.Is(err, origin.ErrUnreachable) {
-		ttl = time.Hour
-	}
-	r.unreachable.Put(registry, true, ttl)
 }
 
 // checkLayers fails a lease that forbids a download, or whose caller has a copy of the image while the agents cannot get its layers.
@@ -125,15 +74,8 @@ func (r *Resolver) missingLayers(img origin.Image) (missing []ztoc.Digest) {
 	return missing
 }
 
-// IsCached reports whether this node has cached all layers of the requested image. It checks the image's last known version, and does not
-// contact the registry.
+// IsCached reports whether this node has cached all layers of the requested image's newest known version. It does not contact the registry.
 func (r *Resolver) IsCached(q Request) bool {
-	ref, _ := origin.ParseReference(q.Image) // q.Image was checked when the request was validated
-	isComplete := func(ref origin.Reference) bool {
-		img, err := image.Cached(r.Image.Store, ref, q.Platform)
-		return err == nil && len(r.missingLayers(img)) == 0
-	}
-	// Also look the image up by its last known digest, because only the node that resolved a tag caches the image under that tag.
-	last := r.lastUse(q).Digest()
-	return isComplete(ref) || last != "" && isComplete(ref.WithDigest(last))
+	img, err := image.CachedVersion(r.Image.Store, q.ref(), r.newest(q).Digest, q.Platform)
+	return err == nil && len(r.missingLayers(img)) == 0
 }

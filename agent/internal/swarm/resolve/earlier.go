@@ -183,7 +183,9 @@ func (r *Resolver) surveyEarlier(ctx context.Context, q Request, ref string) (*e
 	v.search.TrustJob()
 	o.Repo = &cachingRepository{Repository: repo, r: r, search: v.search, registry: authz.RegistryOf(ref)}
 	o.Platform, o.PeerIndexes, o.Compare = q.Platform, v.search.Indexes, true
-	o.AskAlways = !q.Privileged() && !r.Authz.ImageAllowed(ref, q.UID)
+	if !q.Privileged() && !r.Authz.ImageAllowed(ref, q.UID) {
+		o.Access = image.AccessIfAvailable
+	}
 	if v.Surveyed, err = image.Survey(ctx, o); err != nil {
 		return nil, err
 	}

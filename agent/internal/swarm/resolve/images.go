@@ -76,7 +76,7 @@ type cachingRepository struct {
 	search      *catalog.Search
 	registry    string
 	request     Request
-	hasFallback bool          // the caller can start without this node, so it does not wait for a pull limit or an outage
+	hasFallback bool          // see Request.CallerCanStart; the caller does not wait for a pull limit or an outage
 	resolved    *origin.Image // set by Resolve
 
 	isFromPeer             sync.Map // the set of digests of which Blob has last returned a peer's copy

@@ -87,19 +87,6 @@ func (r *Resolver) handleOutcome(_ context.Context, _, delegation string) (*outc
 	return found, nil
 }
 
-// outcomeAt returns nil if the seed does not tell. Releases up to 0.3.0 lack outcomeRPC, but can show that they reach the registry.
-func (r *Resolver) outcomeAt(ctx context.Context, seed peer.Host, q Request) *outcome {
-	told, err := cluster.Ask(ctx, r.Node, seed, outcomeRPC, q.Delegation)
-	if err == nil || !q.ForCopy {
-		return told
-	}
-	got, err := cluster.Ask(ctx, r.Node, seed, probeRPC, probeRequest{planner.Version, q.Image, q.Platform, q.Secret})
-	if err != nil || got.Error != nil {
-		return nil
-	}
-	return new(outcome)
-}
-
 // A SeedCheck is one seed's attempt to resolve an image.
 type SeedCheck struct {
 	Seed   string
@@ -185,8 +172,11 @@ func (x *Resolution) resolveOrDelegate(ctx context.Context, q Request) (result, 
 	if q.Pulled || !isRemote(q.Image) || !r.lacksSeed(q) {
 		return r.resolve(ctx, q, x.OriginWait)
 	}
-	cached, patience := r.lastUse(q).Digest() != "", r.Node.Timeouts().Seeds()
-	if cached || q.OwnCopy != "" || r.Node.Gossip() == nil {
+	cached, patience := r.startsWithoutRegistry(q), r.Node.Timeouts().Seeds()
+	if cached && q.Pull.PrefersCache() {
+		return r.resolve(ctx, q, x.OriginWait)
+	}
+	if cached || q.CallerCanStart() || r.Node.Gossip() == nil {
 		patience = 0
 	}
 	seeds, err := r.respondingSeeds(ctx, q, patience)
@@ -205,7 +195,7 @@ func (x *Resolution) resolveOrDelegate(ctx context.Context, q Request) (result, 
 	}
 	// A command that can reach the registry downloads the layers itself. This agent would wait for a seed.
 	spec, noSpec := planner.DecodeJobSpec(res.encoded)
-	callerCanPull := q.Leased && noSpec == nil && !res.offline && spec.Manifest != r.lastUse(q).Digest()
+	callerCanPull := q.Leased && noSpec == nil && !res.offline && spec.Manifest != r.usersTag(q).Version().Digest
 	if r.isOutage(local) || callerCanPull {
 		return res, err
 	}
@@ -227,10 +217,11 @@ func (x *Resolution) delegate(ctx context.Context, q Request, seeds []peer.Host)
 		if err != nil {
 			return answer{err: err}
 		}
-		time.AfterFunc(x.r.Node.Timeout, cancel) // the others get the spec from the same resolver
-		return answer{res, x.r.outcomeAt(ctx, h, q), nil}
+		time.AfterFunc(x.r.Node.Timeout, cancel)                           // the others get the spec from the same resolver
+		told, _ := cluster.Ask(ctx, x.r.Node, h, outcomeRPC, q.Delegation) // it only adds warnings
+		return answer{res, told, nil}
 	})
-	told := &outcome{Offline: q.ForCopy} // a copy outlives an outage, so it needs the seed's confirmation
+	told := new(outcome)
 	for _, a := range answers {
 		told = cmp.Or(a.outcome, told)
 	}

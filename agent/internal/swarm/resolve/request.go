@@ -10,6 +10,7 @@ import (
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/store"
+	"github.com/muster-hpc/muster/internal/outage"
 	"github.com/muster-hpc/muster/peer"
 	"github.com/muster-hpc/muster/planner"
 	"github.com/muster-hpc/muster/ztoc"
@@ -59,8 +60,9 @@ type Request struct {
 	ForCopy         bool        `json:"forCopy,omitempty"`
 	// Resumed marks the renewal of a lease, for a version that this node has already given the user.
 	Resumed bool `json:"resumed,omitempty"`
-	// Outdated is a version that the user has replaced without the agents. It does not start during an outage.
-	Outdated ztoc.Digest `json:"outdated,omitempty"`
+	// Pull is as in control.StageRequest, and Known is the newest version of the tag that the sender knows.
+	Pull  control.Pull   `json:"pull,omitempty"`
+	Known outage.Version `json:"known,omitzero"`
 	// Here means that the image is requested and released separately on each node, for example by a scheduler's prolog and epilog.
 	Here bool `json:"here,omitempty"`
 	// StagedOn is the node on which a user has run 'muster stage'. It is empty for all other requests.

@@ -15,6 +15,7 @@ import (
 	"github.com/muster-hpc/muster/agent/internal/swarm/cluster"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/internal/await"
+	"github.com/muster-hpc/muster/internal/outage"
 	"github.com/muster-hpc/muster/internal/panics"
 	"github.com/muster-hpc/muster/internal/stopwatch"
 	"github.com/muster-hpc/muster/peer"
@@ -79,6 +80,12 @@ func (x *Resolution) Offer(encoded []byte) {
 
 // Run tries this node's relays and the job's resolvers in turn until use accepts a plan. After an error, call Run again or Fail.
 func (x *Resolution) Run(ctx context.Context, q Request, use func(*Plan, Generated) error) error {
+	err := x.run(ctx, q, use)
+	x.r.recordFailure(q, err)
+	return err
+}
+
+func (x *Resolution) run(ctx context.Context, q Request, use func(*Plan, Generated) error) error {
 	accept := func(res result, err error) error {
 		if err != nil {
 			return err
@@ -137,7 +144,11 @@ func (x *Resolution) Run(ctx context.Context, q Request, use func(*Plan, Generat
 			x.failure = named(q, err)
 			close(x.gaveUp) // the next resolver may be waiting for this one
 		}
-		if (answered || errors.Is(err, peer.ErrDenied)) && !x.r.isOutage(cause) {
+		// A resolver that reaches a failing registry outranks one without a route, whose error lets commands start a cached version.
+		mayHaveRoute := outage.IsNoRoute(cause) && x.r.isOutage(err)
+		isBetter := !x.r.isOutage(cause) || mayHaveRoute
+		isExplanation := answered || errors.Is(err, peer.ErrDenied)
+		if isExplanation && isBetter {
 			cause = err
 		}
 		if cause != nil && x.OnFailover != nil {
@@ -153,9 +164,6 @@ func (x *Resolution) Run(ctx context.Context, q Request, use func(*Plan, Generat
 	if unreachable == len(resolvers) && !x.reachesOthers(ctx, q, resolvers) {
 		node.Log.Warn("no other node of the job can be reached; planning locally", "job", x.job)
 		res, err := x.resolveOrDelegate(ctx, q)
-		if err == nil && res.offline { // the others may have found a newer version
-			err = control.Errorf(control.CodeUnreachable, "the registry is unavailable, and %s", isolation)
-		}
 		res.fallback = cmp.Or(res.fallback, isolation)
 		return named(q, accept(res, err))
 	}

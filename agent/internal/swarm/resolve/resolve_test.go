@@ -165,7 +165,7 @@ func TestCachedImageIsOnlyItsUsersInAnOutage(t *testing.T) {
 	w := newWorld(t, 1)
 	as := func(job string, uid uint32) error {
 		q := w.request(job)
-		q.UID, q.Secret = uid, map[string]string{"registry": "user:password"}
+		q.UID, q.Secret, q.Pull = uid, map[string]string{"registry": "user:password"}, control.PullMissing
 		return w.run(q, "")["n0"].Wait(t.Context())
 	}
 	nodetest.Check(t, as("first", 1000))

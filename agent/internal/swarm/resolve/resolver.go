@@ -13,7 +13,6 @@ package resolve
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"slices"
 	"sync"
@@ -27,7 +26,6 @@ import (
 	"github.com/muster-hpc/muster/agent/internal/swarm/catalog"
 	"github.com/muster-hpc/muster/agent/internal/swarm/cluster"
 	"github.com/muster-hpc/muster/agent/origin"
-	"github.com/muster-hpc/muster/internal/outage"
 	"github.com/muster-hpc/muster/internal/panics"
 	"github.com/muster-hpc/muster/internal/stopwatch"
 	"github.com/muster-hpc/muster/peer"
@@ -53,13 +51,12 @@ type Options struct {
 // A Resolver holds what a node remembers about images between jobs.
 type Resolver struct {
 	Options
-	ctx         context.Context
-	approvals   approvals
-	unreachable memo.Map[string, bool] // by registry
-	arrays      memo.Flight[arrayRequest, string]
-	indexing    memo.Flight[ztoc.BlobRef, error] // see indexCached
-	unindexed   memo.Map[string, missingIndex]   // by name@digest
-	outcomes    memo.Map[string, *outcome]       // by Request.Delegation
+	ctx       context.Context
+	approvals approvals
+	arrays    memo.Flight[arrayRequest, string]
+	indexing  memo.Flight[ztoc.BlobRef, error] // see indexCached
+	unindexed memo.Map[string, missingIndex]   // by name@digest
+	outcomes  memo.Map[string, *outcome]       // by Request.Delegation
 }
 
 // New registers the resolver's RPCs. Background work ends with ctx.
@@ -139,12 +136,18 @@ func (r *Resolver) resolve(ctx context.Context, q Request, originWait *stopwatch
 	if err != nil {
 		return res, err
 	}
-	defer func() { r.noteReachability(repo.Reference().Registry, err) }()
-	registry, o := authz.RegistryOf(ref), r.imageOptions(q)
-	accepted := ref != q.Image && r.Authz.ImagePublic(ref)
+	o, err := r.imageOptions(q, repo.Reference())
+	if err != nil {
+		return res, err
+	}
+	registry := authz.RegistryOf(ref)
+	accepted := ref != q.Image && r.Authz.ImagePublic(ref) && !r.Authz.IsRefused(ref, q.UID)
+	if accepted {
+		o.Access = image.AccessAssumed
+	}
 	search := r.search(q)
 	search.Pause(originWait)
-	caching := &cachingRepository{Repository: repo, r: r, search: search, registry: registry, request: q, hasFallback: r.hasOtherCopy(q)}
+	caching := &cachingRepository{Repository: repo, r: r, search: search, registry: registry, request: q, hasFallback: q.CallerCanStart()}
 	o.Repo, o.PeerIndexes = caching, search.Indexes
 	o.OnResolved = func(img origin.Image) error {
 		if err := r.checkLayers(ctx, q, repo, img); err != nil {
@@ -154,7 +157,7 @@ func (r *Resolver) resolve(ctx context.Context, q Request, originWait *stopwatch
 		defer originWait.Start()
 		return r.approve(ctx, q, img)
 	}
-	o.Platform, o.Layers, o.RequireLazy, o.AskAlways = q.Platform, q.Layers, q.Lazy, !accepted && !q.Pulled
+	o.Layers, o.RequireLazy = q.Layers, q.Lazy
 	firstLayerRequest := sync.OnceValue(time.Now)
 	o.OnFetch = func(e fetch.Event) {
 		firstLayerRequest()
@@ -165,14 +168,6 @@ func (r *Resolver) resolve(ctx context.Context, q Request, originWait *stopwatch
 	originWait.Stop()
 	surveyed := time.Now()
 	res.layerWait = max(0, surveyed.Sub(firstLayerRequest())) // the difference is negative if no layer was requested
-	if errors.Is(err, outage.ErrUnconfirmed) {
-		return res, r.refuseUnconfirmed(q)
-	}
-	if err == nil && found.Offline && !q.Pulled {
-		originWait.Start() // other nodes now wait for the registry
-		err = r.checkOutage(ctx, q, found.Image)
-		originWait.Stop()
-	}
 	if err != nil {
 		return res, err
 	}
@@ -197,7 +192,8 @@ func (r *Resolver) resolve(ctx context.Context, q Request, originWait *stopwatch
 	if err := located.Wait(); err != nil {
 		return res, err
 	}
-	res.notLazy, res.offline, res.token, res.confirmed = found.Whole, found.Offline, search.Token(), search.Confirmed()
+	res.notLazy, res.token, res.confirmed = found.Whole, search.Token(), search.Confirmed()
+	res.offline = found.Offline && o.Access == image.AccessIfAvailable // otherwise the user has asked for the cached version
 	// A pull needs all layers anyway, and nobody waits for cached ones.
 	if !q.ForCopy && found.Fallback != "" && len(r.missingLayers(found.Image)) > 0 {
 		res.fallback = found.Fallback
@@ -206,7 +202,7 @@ func (r *Resolver) resolve(ctx context.Context, q Request, originWait *stopwatch
 		res.fallback = rereadSentence
 	}
 	if q.Delegation != "" {
-		r.outcomes.Put(q.Delegation, &outcome{found.Offline, res.fallback}, registryTimeout)
+		r.outcomes.Put(q.Delegation, &outcome{res.offline, res.fallback}, registryTimeout)
 	}
 	donation := earlier.use(ctx)
 	if found.Profile == nil {
@@ -247,15 +243,15 @@ func (r *Resolver) resolve(ctx context.Context, q Request, originWait *stopwatch
 
 func pinned(img origin.Image) string { return img.Ref.WithDigest(img.Digest).String() }
 
-// authorize reports whether the registry has granted the user access to the image. If the registry is down, authorize uses a cached
-// authorization result. Returning false only denies the job a signed access token. The job still runs, because usableOffline has already
-// allowed the user to run the cached image.
+// authorize reports whether the registry has granted the user access to the image. If the registry has not answered, authorize uses a
+// cached authorization result. Returning false only denies the job a signed access token. The job still runs, because isAllowed has
+// already allowed the user to run the cached image.
 func (r *Resolver) authorize(q Request, ref string, found *image.Surveyed) (accepted bool) {
 	if found.Offline {
 		return r.Authz.ImageAllowed(pinned(found.Image), q.UID)
 	}
 	r.Authz.AllowImage(pinned(found.Image), q.UID, q.Anonymous())
-	if untagged := found.Image; untagged.Ref.Tag != "" && !untagged.Ref.IsLocal() { // as the wrapper names it during an outage
+	if untagged := found.Image; untagged.Ref.Tag != "" && !untagged.Ref.IsLocal() { // so that its digest needs no registry
 		untagged.Ref.Tag = ""
 		r.Authz.AllowImage(pinned(untagged), q.UID, q.Anonymous())
 	}

@@ -11,6 +11,7 @@ import (
 	"strings"
 
 	"github.com/muster-hpc/muster/agent"
+	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/runtime"
 )
 
@@ -24,6 +25,9 @@ func (c *Config) check() error {
 	}
 	if t := agent.Trust(c.Index.Trust); !slices.Contains([]agent.Trust{agent.TrustBuilder, agent.TrustTwo, agent.TrustSelf}, t) {
 		return fmt.Errorf("index.trust is %q: it must be builder, two or self", t)
+	}
+	if _, err := control.ParsePull(c.Pull); err != nil {
+		return fmt.Errorf("pull is %w", err)
 	}
 	if p, g := c.Network.Port, c.Network.GossipPort; p < 1 || p > 65535 || g < 1 || g > 65535 || p == g {
 		return fmt.Errorf("network.port %d and network.gossip-port %d must be different ports from 1 to 65535", p, g)

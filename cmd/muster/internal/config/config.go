@@ -37,6 +37,7 @@ type Config struct {
 		Proxy           string        `mapstructure:"proxy" help:"proxy for registries, such as http://squid:3128; empty: HTTPS_PROXY and HTTP_PROXY"`
 		NoProxy         []string      `mapstructure:"no-proxy" help:"hosts, domains and networks to contact without the proxy, in addition to NO_PROXY"`
 	} `mapstructure:"origin"`
+	Pull  string `mapstructure:"pull" help:"when to ask the registry what a tag means: always, missing (unless a version is cached) or never"`
 	Index struct {
 		SpanSize Size   `mapstructure:"span-size" help:"uncompressed bytes between seek points in new layer indexes; 0: 512KiB"`
 		Use      bool   `mapstructure:"use" help:"use a SOCI index that is attached to the image"`
@@ -136,6 +137,7 @@ type Config struct {
 func Default() Config {
 	var c Config
 	c.Origin.CertsDir = "/etc/containerd/certs.d"
+	c.Pull = string(control.PullAlways)
 	c.Index.Use = true
 	c.Run.Share = true
 	c.Apptainer.Convert = true
@@ -166,6 +168,12 @@ func Default() Config {
 	c.Log.Level = "warn"
 	c.Log.Format = "auto"
 	return c
+}
+
+// PullPolicy returns the setting "pull".
+func (c *Config) PullPolicy() control.Pull {
+	policy, _ := control.ParsePull(c.Pull) // see check
+	return policy
 }
 
 // StoreDir is where the store is: as configured, else the place that fits who runs muster.

@@ -19,7 +19,6 @@ import (
 	"github.com/muster-hpc/muster/cmd/muster/internal/config/registries"
 	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
 	"github.com/muster-hpc/muster/internal/credhelper"
-	"github.com/muster-hpc/muster/internal/outage"
 	"github.com/muster-hpc/muster/internal/sitepolicy"
 	"github.com/muster-hpc/muster/ztoc"
 )
@@ -78,12 +77,11 @@ func (p Opener) ResolveThroughAgent(ctx context.Context, name string) (none orig
 	if err != nil {
 		return none, err
 	}
-	q := control.StageRequest{Job: launch.Current().Job, Image: ref.String(), Secret: secret, Revision: rand.Text()}
+	q := control.StageRequest{Job: launch.Current().Job, Image: ref.String(), Secret: secret, Revision: rand.Text(), ForCopy: true}
 	if last := p.Apptainer.Last(name); last.Find() != "" {
 		record, _ := last.Record() // the real program leaves none
-		q.OwnCopy = cmp.Or(record.Image.Digest, ztoc.DigestOf(nil))
+		q.OwnCopy, q.ForCopy = record.Image.Digest, record.Image.Digest == ""
 	}
-	q.ForCopy = q.OwnCopy == "" // with nothing to fall back on, a slow registry is waited for
 	ctx, endLease := context.WithCancel(ctx)
 	defer endLease()
 	var leased *control.LeasedImage
@@ -93,11 +91,8 @@ func (p Opener) ResolveThroughAgent(ctx context.Context, name string) (none orig
 			endLease()
 		}
 	})
-	switch {
-	case leased == nil:
+	if leased == nil {
 		return none, cmp.Or(err, control.ErrNoAgent)
-	case leased.Offline: // it may be older than the user's version
-		return none, origin.ErrUnreachable
 	}
 	return image.DecodeImage(leased.Resolved, ref, "")
 }
@@ -111,15 +106,13 @@ func (p Opener) openWhole(ctx context.Context, name string, ref origin.Reference
 	began := time.Now()
 	var agentErr error
 	var needsLayers bool
+	var copied ztoc.Digest
 	var leave func()
 	if !ref.IsLocal() && p.UsesAgent() && !origin.HasOwnMirror(ref) && !p.hasCurrentVersion(ctx, ref, o) {
-		var copied ztoc.Digest
 		needsLayers = o.Verified || !p.StartsLazily(ctx, name, o.Platform)
 		copied, leave, agentErr = s.copyFromAgent(ctx, !needsLayers)
-		o.LastDigest = cmp.Or(copied, o.LastDigest) // so that the manifest is not downloaded again
-		p.Confirmed = p.Confirmed && copied == ""   // the agent has confirmed the tag, perhaps through a seed
-		if copied != "" {                           // it would warn of an outage
-			o.Log = debugOnly(o.Log)
+		if copied != "" {
+			p.learn(p.tagOf(o.Store, ref, o.Platform), copied)
 		}
 		if o.OnResolved != nil {
 			o.OnResolved = p.approveCopy(ctx, s.launch.Job, copied)
@@ -140,7 +133,14 @@ func (p Opener) openWhole(ctx context.Context, name string, ref origin.Reference
 		record.endSetup()
 		record.draft("")
 	}
-	img, err := p.fromOwnSources(ctx, name, ref, o, false)
+	s.options, s.agentErr = o, agentErr
+	var img *image.Image
+	var err error
+	if copied != "" { // the agent has confirmed the tag, perhaps through a seed
+		img, err = s.openVersion(ctx, copied, false)
+	} else {
+		img, err = s.openAlone(ctx)
+	}
 	err = p.causeOf(err, agentErr)
 	if err != nil {
 		if leave != nil {
@@ -199,9 +199,7 @@ func (p Opener) hasCurrentVersion(ctx context.Context, ref origin.Reference, o i
 	if err != nil || ref.Digest != "" {
 		return true
 	}
-	current, err := outage.IsCurrent(ctx, repo, last, o.Platform, outage.MayUseLast)
-	startsOffline := origin.Unavailable(err) && !p.Confirmed // otherwise a seed may reach the registry
-	return current || startsOffline
+	return isCurrent(ctx, repo, last, o)
 }
 
 // copyFromAgent returns the digest of the image that it has copied. A job's pull keeps its lease until leave is called, so that the agent
@@ -213,7 +211,7 @@ func (s *start) copyFromAgent(ctx context.Context, cachedOnly bool) (_ ztoc.Dige
 	}
 	o := s.options
 	q := control.StageRequest{
-		Image: s.ref.String(), Platform: o.Platform, Secret: secret, Exact: true, ForCopy: true,
+		Image: s.ref.String(), Platform: o.Platform, Secret: secret, Exact: true, ForCopy: true, Pull: s.pullPolicy(),
 		Condition: control.LeaseCondition{CachedOnly: cachedOnly},
 	}
 	if s.Pulls {
@@ -241,9 +239,6 @@ func (s *start) copyFromAgent(ctx context.Context, cachedOnly bool) (_ ztoc.Dige
 }
 
 func (s *start) copyLayers(ctx context.Context, img *image.Image, room int64) error {
-	if img.Offline { // it may be older than the user's version
-		return origin.ErrUnreachable
-	}
 	cache := s.options.Store
 	if s.isCached(img.Resolved, cache) {
 		return nil

@@ -1,11 +1,13 @@
 package open
 
 import (
+	"cmp"
 	"context"
-	"slices"
+	"errors"
+	"os"
 	"strings"
-	"time"
 
+	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/store"
@@ -15,84 +17,169 @@ import (
 	"github.com/muster-hpc/muster/ztoc"
 )
 
-// fromOwnSources opens an image without sharing. If this node has never used it and the registry is unavailable, it takes the version that
-// the Apptainer wrapper most recently resolved on any node, provided that Apptainer's cache has all its layers. outageSeen says
-// that the agent has just failed to reach the registry.
-func (p Opener) fromOwnSources(ctx context.Context, name string, ref origin.Reference, o image.Options, outageSeen bool) (*image.Image, error) {
-	if p.Confirmed || o.LastDigest != "" || o.Platform != "" || ref.IsLocal() {
-		return p.direct(ctx, name, ref, o)
+// This file decides when a command uses a cached version of a tag, and which. Package outage has the rule.
+
+// pullPolicy returns the policy of the command. As in Docker, an explicit pull always asks the registry.
+func (p Opener) pullPolicy() control.Pull {
+	if p.Pulls || p.Confirmed || p.Wanted != "" {
+		return control.PullAlways
 	}
-	record, cached := p.inApptainersCache(name)
-	if !cached || !outage.IsWanted(record.Image, ref.Digest) {
-		return p.direct(ctx, name, ref, o)
+	return p.Config.PullPolicy()
+}
+
+// openAlone opens an image without sharing.
+func (s *start) openAlone(ctx context.Context) (*image.Image, error) {
+	name, ref, o := s.name, s.ref, s.options
+	if ref.IsLocal() {
+		return s.direct(ctx, name, ref, o)
 	}
-	if LastOutage(o.Store, ref) == NoOutage && !outageSeen {
-		img, err := p.direct(ctx, name, ref, o)
-		if !origin.Unavailable(err) {
-			return img, err
+	if policy := s.pullPolicy(); policy.PrefersCache() {
+		_, err := image.CachedVersion(o.Store, ref, o.LastDigest, o.Platform)
+		if err == nil {
+			return s.openVersion(ctx, o.LastDigest, false)
 		}
-		RecordOutage(o.Store, ref, Failing)
+		if policy == control.PullNever {
+			return nil, control.NeverPulled(name)
+		}
 	}
-	record.Restore(o.Store, ref)
-	o.LastDigest = record.Image.Digest
-	return p.direct(ctx, name, ref, o) // waits only briefly, like any start of a cached image
+	o.Contact = outage.ContactOf(cmp.Or(s.NodeCache, o.Store), ref)
+	o.Contact.HasFallback = func() bool { return s.ownCopy() != "" }
+	img, err := s.direct(ctx, name, ref, o)
+	if !origin.Unavailable(err) || s.Confirmed {
+		return img, err
+	}
+	cached := s.ownCopy()
+	switch {
+	case cached == "":
+	case outage.IsNoRoute(err) && !s.othersHaveRoute():
+		o.Log.Warn(outage.Warning, "image", ref, "digest", cached)
+		return s.openVersion(ctx, cached, true)
+	case !s.Pulls:
+		err = withRemedy(err, "to start the cached version, which may be outdated, use --pull=missing")
+	}
+	return nil, err
 }
 
-// knowsOfOutage reports whether the agent, or a recent start on this node, has failed to reach the registry.
-func (s *start) knowsOfOutage() bool {
-	return s.isLike(s.agentErr, origin.ErrUnreachable) || LastOutage(s.options.Store, s.ref) != NoOutage
+// openVersion opens a cached version of the image without asking the registry. isOutage is for Image.Offline.
+func (s *start) openVersion(ctx context.Context, version ztoc.Digest, isOutage bool) (*image.Image, error) {
+	o := s.options
+	o.Version = version
+	img, err := s.direct(ctx, s.name, s.ref, o)
+	if err != nil {
+		return nil, err
+	}
+	img.Offline = isOutage
+	return img, nil
 }
 
-func (p Opener) inApptainersCache(name string) (apptainer.Record, bool) {
+// othersHaveRoute reports whether the agent or the step's other nodes may know of a newer version than this node.
+func (s *start) othersHaveRoute() bool { return HasRoute(s.agentErr) || HasRoute(s.tasksErr) }
+
+// HasRoute reports whether an agent or another node has answered with an error, and the cause is not a missing route to the registry.
+func HasRoute(err error) bool {
+	if err != nil && strings.Contains(err.Error(), othersRoute) {
+		return true
+	}
+	answer, ok := errors.AsType[*control.Error](err)
+	return ok && answer.Code != control.CodeNoAgent && !outage.IsNoRoute(err)
+}
+
+// othersRoute is in the error of a start with StagedOnly if othersHaveRoute. Only an error's text reaches the wrapper.
+const othersRoute = "the cached version is not used, because the agent or another node may have a route to the registry"
+
+func (p Opener) tagOf(cache *store.Store, ref origin.Reference, platform string) outage.Tag {
+	return outage.TagOf(cache, uint32(os.Geteuid()), ref, platform)
+}
+
+// learn records a version that the agent or another node has resolved.
+func (p Opener) learn(tag outage.Tag, manifest ztoc.Digest) {
+	if p.pullPolicy().PrefersCache() { // it may come from a cache
+		tag.Learn(outage.Version{Digest: manifest})
+		return
+	}
+	tag.Confirm(manifest)
+}
+
+// newest returns the newest version of an image that this node or Apptainer's caches know. It copies the version's manifest from
+// those caches into o.Store. If the wrapper has seen a newer version and has recorded no manifest, no version is known.
+func (p Opener) newest(name string, ref origin.Reference, o image.Options) outage.Version {
+	newest := p.tagOf(o.Store, ref, o.Platform).Version()
+	if p.NodeCache != nil {
+		newest = outage.Newest(newest, p.tagOf(p.NodeCache, ref, o.Platform).Version())
+	}
+	newest.Digest = cmp.Or(ref.Digest, newest.Digest)
+	if ref.IsLocal() || o.Platform != "" {
+		return newest
+	}
+	if p.NodeCache != nil {
+		if img, err := image.CachedVersion(p.NodeCache, ref, newest.Digest, ""); err == nil {
+			image.Keep(o.Store, img, "")
+		}
+	}
 	for _, cache := range p.caches() {
+		since := cache.LastSince(dockerURI(name))
 		record, err := cache.Last(dockerURI(name)).Record()
-		if err == nil && p.IsInApptainersCache(record.Image) {
-			return record, true
+		isSame := err == nil && record.Image.ResolvesFrom(newest.Digest, "")
+		isNewer := ref.Digest == "" && since.After(newest.Confirmed)
+		if isNewer {
+			newest = outage.Version{Digest: record.Image.Digest, Confirmed: since}
+		}
+		isWanted := isSame || isNewer
+		if isWanted && err == nil {
+			record.Restore(o.Store, ref)
 		}
 	}
-	return apptainer.Record{}, false
+	return newest
 }
 
-// ownCopy returns the version of a registry's image that the user's caches could start during an outage, or "".
-func (s *start) ownCopy() ztoc.Digest {
-	if s.ref.IsLocal() {
-		return ""
+// IsOutdated reports whether this node has resolved a tag after Apptainer's cache did, and to another version.
+func (p Opener) IsOutdated(node *store.Store, cache apptainer.Cache, name string) bool {
+	ref, err := parse(name)
+	if err != nil || ref.Digest != "" {
+		return false
 	}
-	last, err := cachedVersion(s.ref, s.options)
-	if err == nil && outage.IsWanted(last, s.Wanted) && s.isCached(last, s.options.Store) {
-		return last.Digest
-	}
-	return s.wrappersCopy()
+	known := p.tagOf(node, ref, "").Version()
+	return known.Confirmed.After(cache.LastSince(name)) && !leadsTo(cache, name, known.Digest)
 }
 
-// lastUsed returns the version that the user has last started, and since when. The wrapper starts its SIFs without this package.
-func (s *start) lastUsed() (ztoc.Digest, time.Time) {
-	mounted, resolved := s.lastUse.Since(), s.Apptainer.LastSince(s.name)
-	if s.StagedOnly && resolved.After(mounted) {
-		if version := s.wrappersCopy(); version != "" {
-			return version, resolved
+// forgetOlderEntries keeps the user's other nodes from starting a version in Apptainer's caches that this command has found outdated.
+func (p Opener) forgetOlderEntries(name string, before, now outage.Version, platform string) {
+	hasMoved := now.Digest != before.Digest && !now.Confirmed.IsZero()
+	if !hasMoved || platform != "" || p.Apptainer != "" || strings.Contains(name, "@") { // the wrapper updates its cache by itself
+		return
+	}
+	for _, cache := range p.caches() {
+		if uri := dockerURI(name); !leadsTo(cache, uri, now.Digest) {
+			cache.Forget(uri)
 		}
 	}
-	return s.options.LastDigest, mounted
 }
 
-// wrappersCopyIsNewer reports whether Apptainer's cache has a version of a tag that was resolved after this node's.
-func (s *start) wrappersCopyIsNewer() bool {
-	isNewer := func(c apptainer.Cache) bool { return c.LastSince(dockerURI(s.name)).After(s.lastUse.Since()) }
-	return s.ref.Digest == "" && s.options.Platform == "" && s.wrappersCopy() != "" && slices.ContainsFunc(s.caches(), isNewer)
+// leadsTo reports whether a URI has last led to a version in Apptainer's cache.
+func leadsTo(cache apptainer.Cache, uri string, version ztoc.Digest) bool {
+	record, err := cache.Last(uri).Record()
+	return err == nil && record.Image.ResolvesFrom(version, "")
 }
 
 func dockerURI(name string) string { return "docker://" + strings.TrimPrefix(name, "docker://") }
 
-// wrappersCopy is like ownCopy, for Apptainer's cache alone.
-func (s *start) wrappersCopy() ztoc.Digest {
-	if record, cached := s.inApptainersCache(s.name); cached && outage.IsWanted(record.Image, s.Wanted) {
-		return record.Image.Digest
+// ownCopy returns the manifest digest of a registry image's newest known version, if the user's caches have all its layers.
+// Otherwise it returns "".
+func (s *start) ownCopy() ztoc.Digest {
+	if s.ref.IsLocal() {
+		return ""
 	}
-	if s.StagedOnly && s.Apptainer.Last(s.name).Find() != "" {
-		return ztoc.DigestOf(nil) // the wrapper has a SIF, whose manifest is unknown
+	o := s.options
+	img, err := image.CachedVersion(o.Store, s.ref, s.newest(s.name, s.ref, o).Digest, o.Platform)
+	if err == nil && s.isWanted(img, o.Platform) && s.isCached(img, o.Store) {
+		return img.Digest
 	}
 	return ""
+}
+
+// isWanted reports whether an image is the one that the caller has already resolved its tag to, if it has.
+func (p Opener) isWanted(img origin.Image, platform string) bool {
+	return p.Wanted == "" || img.ResolvesFrom(p.Wanted, platform)
 }
 
 // NeedsOtherTasks reports whether a node without a route to the registry has neither an agent nor all layers of an open image.

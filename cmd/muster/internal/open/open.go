@@ -5,6 +5,7 @@
 package open
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -47,10 +48,9 @@ type Opener struct {
 	Follower Follower
 	// StagedOnly makes Open fail where it would open the image directly, unless the step's earlier containers have cached its data.
 	StagedOnly bool
-	// Confirmed makes Open fail where it would fall back on the cache because the registry is slow or down. It is for
-	// results that outlive the outage, in which nothing would show that the tag was not checked.
+	// Confirmed makes Open fail unless the registry confirms a tag, even on a node without a route to it.
 	Confirmed bool
-	// Wanted is as in control.StageRequest.
+	// Wanted is the digest to which the caller has just resolved the tag, if any.
 	Wanted ztoc.Digest
 	// Pulls says that the job, if there is one, waits until the image is closed, because it is being written to a file.
 	Pulls bool
@@ -127,18 +127,23 @@ func (p Opener) Open(ctx context.Context, l *launch.Launch, name string, o image
 }
 
 func (p Opener) shares(o image.Options) bool {
-	return p.Config.Run.Share && !o.RequireLazy && !p.Confirmed
+	return p.Config.Run.Share && !o.RequireLazy
 }
 
 // open opens an image through the agent or together with other nodes. If sharing is disabled or fails, this process opens the image
 // directly, and the returned leave function is nil. StagedOnly disables this fallback.
 func (p Opener) open(ctx context.Context, l *launch.Launch, name string, ref origin.Reference, o image.Options) (img *image.Image, leave func(), err error) {
-	last := outage.LastUseOf(o.Store, uint32(os.Geteuid()), ref, o.Platform)
-	o.LastDigest = last.Digest()
+	tag := p.tagOf(o.Store, ref, o.Platform)
+	known := tag.Version()
+	defer func() { p.forgetOlderEntries(name, known, tag.Version(), o.Platform) }()
+	if ref.Digest != "" || p.pullPolicy().PrefersCache() {
+		known = p.newest(name, ref, o)
+	}
+	o.LastDigest = cmp.Or(p.Wanted, known.Digest)
 	if l == nil {
 		return p.openWhole(ctx, name, ref, o)
 	}
-	s := &start{Opener: p, launch: *l, name: name, ref: ref, options: o, lastUse: last}
+	s := &start{Opener: p, launch: *l, name: name, ref: ref, options: o, known: known}
 	s.gather()
 	p.solo.endSetup()
 	if p.solo != nil {
@@ -157,11 +162,11 @@ func (p Opener) open(ctx context.Context, l *launch.Launch, name string, ref ori
 	if img.Offline && leave != nil {
 		o.Log.Warn(outage.Warning, "image", ref, "digest", img.Resolved.Digest)
 	}
-	if !img.Offline {
-		last.Record(img.Resolved.Digest)
+	if leave != nil {
+		p.learn(tag, img.Resolved.Digest)
 	}
 	if p.Apptainer == "" { // the wrapper removes its images from this cache
-		last.KeepWith(img.Resolved.Digest)
+		tag.KeepWith(img.Resolved.Digest)
 	}
 	img.Fallback = s.fallback(img)
 	s.tell(img.Fallback)
@@ -192,8 +197,6 @@ func (p Opener) direct(ctx context.Context, name string, ref origin.Reference, o
 		return nil, err
 	}
 	o.Repo, o.Alone, o.PatientPrefetch = repo, p.Follower == nil, p.Follower != nil
-	o.UsableOffline = func(img origin.Image) bool { return !p.Confirmed && outage.IsWanted(img, p.Wanted) }
-	o.RefuseUnusable = true
 	if p.isLaunch && !ref.IsLocal() {
 		release := lifecycle.UnlinkBeforeDownload(&o)
 		defer release()
@@ -214,7 +217,11 @@ func SuggestDirectory(name string, err error) error {
 	if info, statErr := os.Stat(name); statErr != nil || !info.IsDir() || ref.IsLocal() {
 		return err
 	}
-	remedy := "if you meant the directory, write ./" + name
+	return withRemedy(err, "if you meant the directory, write ./"+name)
+}
+
+// withRemedy puts a remedy before an error's own.
+func withRemedy(err error, remedy string) error {
 	// For an origin.Error, the user sees only the advice in the error itself, so put the hint in the error's Next field.
 	if cause, ok := errors.AsType[*origin.Error](err); ok {
 		hinted := *cause

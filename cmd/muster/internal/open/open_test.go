@@ -5,9 +5,12 @@ import (
 	"errors"
 	"io"
 	"os"
+	"path/filepath"
+	"strings"
 	"testing"
 	"time"
 
+	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/fetch"
 	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/origin"
@@ -123,7 +126,7 @@ func (r tagRegistry) open(p Opener) *lifecycle.Image {
 	return img
 }
 
-func TestConfirmedWaitsForASlowRegistry(t *testing.T) {
+func TestTagWaitsForASlowRegistry(t *testing.T) {
 	if testing.Short() {
 		t.Skip("waits for a slow registry")
 	}
@@ -132,7 +135,6 @@ func TestConfirmedWaitsForASlowRegistry(t *testing.T) {
 	first := r.open(p)
 	r.push("second")
 	r.proxy.Inject(registry.Match{Kind: registry.Manifest}, 1, registry.Delay(3*time.Second))
-	p.Confirmed = true
 	if img := r.open(p); img != nil && img.Resolved.Digest == first.Resolved.Digest {
 		t.Error("got the cached version")
 	}
@@ -143,23 +145,70 @@ func TestConfirmedWaitsForASlowRegistry(t *testing.T) {
 	}
 }
 
-func TestOutageStartsNoVersionThatWasOnlyConverted(t *testing.T) {
-	if testing.Short() {
-		t.Skip("waits for a registry that is down")
+// version opens the image for a program, and returns its digest.
+func (r tagRegistry) version(p Opener, pull control.Pull) (ztoc.Digest, error) {
+	p.Config.Pull, p.Config.Origin.ResolvePatience = string(pull), 200*time.Millisecond
+	img, err := p.Open(r.t.Context(), new(launch.Launch), r.proxy.Addr+"/app", image.Options{})
+	if err != nil {
+		return "", err
 	}
+	return img.Resolved.Digest, img.Close()
+}
+
+func TestPullPolicies(t *testing.T) {
 	p, r := newOpener(t), newTagRegistry(t)
-	start := func() ztoc.Digest {
-		img, err := p.Open(t.Context(), new(launch.Launch), r.proxy.Addr+"/app", image.Options{})
-		must(t, err)
-		defer img.Close()
-		return img.Resolved.Digest
+	expect := func(pull control.Pull, want ztoc.Digest, asks bool) {
+		t.Helper()
+		r.proxy.ResetLog()
+		got, err := r.version(p, pull)
+		if requests := r.proxy.Count(registry.Match{}); got != want || (requests > 0) != asks {
+			t.Errorf("%s: got %q after %d requests, want %q: %v", pull, got, requests, want, err)
+		}
 	}
 	r.push("first")
-	want := start()
+	expect(control.PullNever, "", false)
+	first, err := r.version(p, control.PullMissing)
+	must(t, err)
 	r.push("second")
-	r.open(p)
-	r.proxy.Inject(registry.Match{}, 0, registry.Reset())
-	if got := start(); got != want {
-		t.Errorf("got %s, want %s", got, want)
+	expect(control.PullMissing, first, false)
+	expect(control.PullNever, first, false)
+
+	p.Pulls = true
+	second := r.open(p).Resolved.Digest
+	p.Pulls = false
+	if second == first {
+		t.Error("a pull has not asked the registry")
+	}
+	expect(control.PullNever, second, false)
+	expect(control.PullAlways, second, true)
+
+	r.push("third")
+	r.proxy.Inject(registry.Match{Kind: registry.Manifest, Method: "GET"}, 0, registry.TooMany(0))
+	expect(control.PullAlways, "", true)
+	expect(control.PullMissing, "", true)
+	expect(control.PullNever, "", false)
+}
+
+// Two nodes share a cache.
+func TestOnlyANodeWithoutARouteStartsACachedTag(t *testing.T) {
+	p, r := newOpener(t), newTagRegistry(t)
+	r.push("first")
+	want, err := r.version(p, control.PullAlways)
+	must(t, err)
+	must(t, r.proxy.Down())
+	if _, err := r.version(p, control.PullAlways); !errors.Is(err, origin.ErrUnreachable) || !strings.Contains(err.Error(), "--pull=missing") {
+		t.Errorf("a node that has reached the registry: %v", err)
+	}
+	cache, err := p.Config.OpenStore()
+	must(t, err)
+	defer cache.Close()
+	records, _ := filepath.Glob(cache.Dir() + "/files/ref/*")
+	for _, file := range records {
+		if text, _ := os.ReadFile(file); string(text) == "connected" { // another node has another record
+			must(t, os.Remove(file))
+		}
+	}
+	if got, err := r.version(p, control.PullAlways); got != want {
+		t.Errorf("a node that never has: got %q, want %s: %v", got, want, err)
 	}
 }

@@ -85,7 +85,7 @@ func (s *start) approvedFromTasks(ctx context.Context, way route) (*image.Image,
 	return img, leave, nil
 }
 
-// Resolve returns what a name means now, or during an outage what it last meant on this node. An empty platform is this node's.
+// Resolve returns what a name means now. An empty platform is this node's.
 func (p Opener) Resolve(ctx context.Context, name, platform string) (origin.Image, error) {
 	repo, err := p.Repository(name)
 	if err != nil {
@@ -96,9 +96,9 @@ func (p Opener) Resolve(ctx context.Context, name, platform string) (origin.Imag
 		return repo.Resolve(ctx, platform)
 	}
 	defer st.Close()
-	last := outage.LastUseOf(st, uint32(os.Geteuid()), repo.Reference(), platform)
+	ref := repo.Reference()
 	return image.Resolve(ctx, image.Options{
-		Repo: p.PreferCached(repo), Store: st, Platform: platform, LastDigest: last.Digest(),
-		UsableOffline: func(origin.Image) bool { return !p.Confirmed }, RefuseUnusable: true,
+		Repo: p.PreferCached(repo), Store: st, Platform: platform, Contact: outage.ContactOf(st, ref),
+		LastDigest: p.tagOf(st, ref, platform).Version().Digest,
 	})
 }

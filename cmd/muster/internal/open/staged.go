@@ -34,7 +34,7 @@ type start struct {
 	name    string // as the user wrote it
 	ref     origin.Reference
 	options image.Options
-	lastUse outage.LastUse
+	known   outage.Version // of the tag, before this start
 
 	facts
 	version             hostpath.Version // of a local image
@@ -141,7 +141,11 @@ func (s *start) open(ctx context.Context) (img *image.Image, leave func(), err e
 	opensItself := way == direct || way == directServing
 	switch {
 	case opensItself && s.StagedOnly && !s.hasEarlierReads(ctx):
-		if failure := errors.Join(s.agentErr, s.tasksErr); failure != nil { // the reason would only say that no route is left
+		failure := errors.Join(s.agentErr, s.tasksErr)
+		if s.othersHaveRoute() && !s.ref.IsLocal() {
+			return nil, nil, fmt.Errorf("%w\n%s", failure, othersRoute)
+		}
+		if failure != nil { // the reason would only say that no route is left
 			return nil, nil, failure
 		}
 		return nil, nil, s.reason
@@ -150,11 +154,8 @@ func (s *start) open(ctx context.Context) (img *image.Image, leave func(), err e
 			s.solo.wentDirect = true
 		}
 		s.solo.draft("")
-		if s.isLike(s.tasksErr, origin.ErrUnreachable) && s.wrappersCopyIsNewer() { // the one version that all nodes have
-			s.options.LastDigest = ""
-		}
 		began := time.Now()
-		img, err = s.fromOwnSources(ctx, s.name, s.ref, s.options, s.isLike(s.agentErr, origin.ErrUnreachable))
+		img, err = s.openAlone(ctx)
 		if origin.Unavailable(err) && s.HasSeeds() && s.isLike(s.agentErr, control.ErrNoAgent) && !s.askedAgain { // it may have restarted meanwhile
 			s.agent, s.askedAgain = true, true
 			s.launch.Lookup += time.Since(began)
@@ -171,9 +172,6 @@ func (s *start) open(ctx context.Context) (img *image.Image, leave func(), err e
 	default:
 		img, leave, err = s.approvedFromTasks(ctx, way)
 		s.parallel, s.tasksErr = false, err
-		if e, ok := errors.AsType[*control.Error](err); ok && e.Code == control.CodeUnreachable && !s.ref.IsLocal() && !s.knowsOfOutage() {
-			RecordOutage(s.options.Store, s.ref, Failing)
-		}
 	}
 	if err == nil || ctx.Err() != nil || sitepolicy.IsRefusal(err) {
 		return img, leave, err
@@ -210,6 +208,7 @@ func (s *start) request(ctx context.Context) (q control.StageRequest, o image.Op
 	o = s.options
 	o.OnReadWait = nil
 	q = control.StageRequest{Job: s.launch.Job, Image: s.ref.String(), Platform: o.Platform}
+	q.Pull, q.Known, q.KnownAt = s.pullPolicy(), s.known.Digest, s.known.Confirmed
 	q.Step = launch.Environment(os.Environ()).InnerFluxJob()
 	q.Secret, err = s.credentials(ctx)
 	return q, o, err
@@ -233,7 +232,6 @@ func (s *start) fromAgent(ctx context.Context, way route) (*image.Image, func(),
 		q.Hosts, q.Revision = s.launch.Nodes, revisionOf(s.launch, s.ref, o.Platform, s.version)
 	}
 	q.OwnCopy, q.OwnCopyIsShared = s.ownCopy(), s.nodesReadOneCache()
-	q.LastUsed, q.LastUsedSince = s.lastUsed()
 	wasCancelled := ctx.Err() != nil
 	s.solo.leaveToAgent()
 	img, leave, err := s.lease(ctx, q, o)

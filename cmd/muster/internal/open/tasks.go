@@ -1,6 +1,7 @@
 package open
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -29,8 +30,6 @@ func (s *start) fromTasks(ctx context.Context, way route) (*image.Image, func(),
 	}
 	if s.StagedOnly { // otherwise the members read that copy
 		q.OwnCopy = s.ownCopy()
-	} else if o.LastDigest == "" && !s.ref.IsLocal() && s.knowsOfOutage() { // the members would wait for a manifest that the user has
-		q.OwnCopy = s.wrappersCopy()
 	}
 	l := s.launch
 	if s.earlierStarts > 0 {
@@ -114,11 +113,8 @@ func (p Opener) openCached(ctx context.Context, ref origin.Reference, cached ori
 	if err != nil {
 		return nil, err
 	}
-	// Use the cached version only if the registry confirms that it is current. Otherwise return an error, so that the caller waits for the
-	// job's other nodes and uses the same version as they do.
-	current, err := outage.IsCurrent(ctx, repo, cached, o.Platform, outage.MayUseLast)
-	if !current {
-		return nil, errors.Join(errors.New("the cached image may be outdated"), err)
+	if !p.pullPolicy().PrefersCache() && !isCurrent(ctx, repo, cached, o) {
+		return nil, errors.New("the cached image may be outdated") // the caller then waits for the version of the job's other nodes
 	}
 	o.Repo, o.Alone = repo, true
 	confirmedAt := time.Now()
@@ -129,15 +125,18 @@ func (p Opener) openCached(ctx context.Context, ref origin.Reference, cached ori
 	return img, err
 }
 
-// cachedVersion returns the version of an image that this node last ran, or else the one that it last resolved.
+// isCurrent reports whether the registry confirms at once that its tag still means a cached image.
+func isCurrent(ctx context.Context, repo origin.Repository, cached origin.Image, o image.Options) (current bool) {
+	_, _ = outage.ContactOf(o.Store, repo.Reference()).Try(ctx, func(ctx context.Context) (err error) {
+		current, err = origin.Revalidate(ctx, repo, cached, o.Platform)
+		return err
+	})
+	return current
+}
+
+// cachedVersion returns the version of an image that this node has resolved last.
 func cachedVersion(ref origin.Reference, o image.Options) (origin.Image, error) {
-	pinned := ref
-	if o.LastDigest != "" {
-		pinned = ref.WithDigest(o.LastDigest)
-	}
-	img, err := image.Cached(o.Store, pinned, o.Platform)
-	img.Ref = ref
-	return img, err
+	return image.CachedVersion(o.Store, ref, cmp.Or(ref.Digest, o.LastDigest), o.Platform)
 }
 
 // hasLayers reports whether the cache has all layers of img. It is false for an image without layers, such as the zero value.

@@ -82,7 +82,7 @@ func TestCachedImageDoesNotWaitForPeers(t *testing.T) {
 }
 
 // One version is pulled directly and the other with another node, in either order.
-func TestOutageStartsTheVersionThatRanLast(t *testing.T) {
+func TestCachedTagMeansItsNewestVersion(t *testing.T) {
 	if testing.Short() {
 		t.Skip("waits for a registry that is down")
 	}
@@ -120,6 +120,9 @@ func TestOutageStartsTheVersionThatRanLast(t *testing.T) {
 		r.push("second")
 		want := runAll(!sharedFirst)
 		r.proxy.Inject(registry.Match{}, 0, registry.Reset())
+		for _, p := range openers {
+			p.Config.Pull = "missing"
+		}
 		if got := runAll(sharedFirst); !slices.Equal(got, want) {
 			t.Errorf("the first version was shared: %v; got %v, want %v", sharedFirst, got, want)
 		}

@@ -10,7 +10,6 @@ import (
 	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
 	"github.com/muster-hpc/muster/cmd/muster/internal/open/jobswarm"
-	"github.com/muster-hpc/muster/internal/outage"
 	"github.com/muster-hpc/muster/ztoc"
 )
 
@@ -47,7 +46,7 @@ func (p Opener) followStep(ctx context.Context, l *launch.Launch, name string, i
 	ref := img.Resolved.Ref
 	ref.Digest = ""
 	agreed := p.Wanted // the wrapper's nodes have agreed on it, and the tag may have moved since
-	if img.Offline || outage.IsWanted(img.Resolved, p.Wanted) {
+	if p.isWanted(img.Resolved, o.Platform) {
 		agreed = StepVersion(o.Store, fmt.Sprintln("manifest of", ref, cmp.Or(o.Platform, origin.DefaultPlatform())), img.Resolved.Digest)
 	}
 	if agreed == img.Resolved.Digest {

@@ -51,7 +51,7 @@ func TestStepRunsOneVersionInAnOutage(t *testing.T) {
 	}
 	r, first, second := newTagRegistry(t), newOpener(t), newOpener(t)
 	start := func(p Opener) (ztoc.Digest, error) {
-		p.Config.Origin.ResolvePatience = time.Second
+		p.Config.Origin.ResolvePatience, p.Config.Pull = time.Second, "missing"
 		img, err := p.Open(t.Context(), new(launch.Launch), r.proxy.Addr+"/app", image.Options{})
 		if err != nil {
 			return "", err

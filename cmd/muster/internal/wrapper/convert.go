@@ -54,7 +54,6 @@ type conversion struct {
 	Output string // an empty file, which is deleted after a failure
 	// Background is true if a container runs during the conversion. The layers are then already in Apptainer's cache.
 	Background bool
-	Confirmed  bool   // as in open.Opener
 	Warns      bool   // the user sees the sentences about fallbacks, which go to standard output
 	Scratch    string // temporary directory, deleted afterwards; holds the layers unless Background is set
 	Waited     launch.Waited
@@ -159,7 +158,6 @@ func (c *call) convert(ctx context.Context, s source, file string) error {
 		notes = os.Stderr
 	}
 	v := conversion{Source: s, Output: file, Scratch: scratch.path(), Warns: !c.isSet("silent"), Waited: c.takeWaited()}
-	v.Confirmed = !c.Starts() && s.Digest == "" && !strings.Contains(s.URI, "@") // the user keeps the file, and no lookup has confirmed its tag yet
 	err = v.run(ctx, notes)
 	if errors.As(err, new(toldFailure)) && !sitepolicy.IsRefusal(err) {
 		return cmp.Or(showSeedsError(err), err)
@@ -195,14 +193,14 @@ func Convert(ctx context.Context, opener open.Opener, argument string, notes io.
 	}
 	credhelper.Inherit(v.Waited.Helper)
 	opener = v.Source.withCache(opener)
-	opener.Notify, opener.Pulls, opener.Confirmed, opener.Waited = open.PrintTo(os.Stdout), !v.Background, v.Confirmed, v.Waited
+	opener.Notify, opener.Pulls, opener.Wanted, opener.Waited = open.PrintTo(os.Stdout), !v.Background, v.Source.Digest, v.Waited
 	applyLimits(opener.Config, v.Source.Limits)
 	if v.Background {
 		applyLimits(opener.Config, backgroundLimits)
 		_ = os.WriteFile("/proc/self/oom_score_adj", []byte("1000"), 0) // to be killed instead of the job's program
 	} else {
-		defer os.RemoveAll(v.Scratch) // the wrapper may have been killed
-		opener.NodeCache = openExistingStore(opener.Config)
+		defer os.RemoveAll(v.Scratch)                   // the wrapper may have been killed
+		opener.NodeCache, _ = opener.Config.OpenStore() // a conversion does not need it
 		opener.Config.UsePrivateStore(v.Scratch)
 	}
 	if opener.NodeCache != nil {
@@ -255,6 +253,9 @@ func (v conversion) write(ctx context.Context, opener open.Opener, notes io.Writ
 	defer img.Close()
 	if s.hasEntry() && !s.matches(img.Resolved) {
 		return fmt.Errorf("%s has changed in the registry", s.URI)
+	}
+	if img.Offline {
+		opener.Notify(cachedVersionWarning(s.URI, string(img.Resolved.Digest)))
 	}
 	if !v.Background {
 		fmt.Fprintln(notes, "muster: writing the SIF")

@@ -4,88 +4,138 @@ import (
 	"cmp"
 	"context"
 	"errors"
-	"net/http/httptrace"
 	"os"
+	"path/filepath"
 	"regexp"
 	"strings"
-	"sync/atomic"
 	"time"
 
-	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/cmd/muster/internal/container/apptainer"
 	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
 	"github.com/muster-hpc/muster/cmd/muster/internal/open"
 	"github.com/muster-hpc/muster/cmd/muster/internal/open/jobswarm"
-	"github.com/muster-hpc/muster/internal/await"
+	"github.com/muster-hpc/muster/internal/outage"
 	"github.com/muster-hpc/muster/internal/sitepolicy"
 )
 
-// lookUpOrJoin executes the real program on the image of the agent or the job's other nodes, if this node has no route to
-// the registry. A registry that accepts a connection is waited for, because their image may be outdated.
-//
-// It gives up early if the image is cached, and either the node has an agent or the registry behaves as in this node's last outage.
+// lookUpOrJoin looks the image up in the registry. If this node cannot connect, it first tries to execute the real program on the image
+// of the agent or the job's other nodes. Its error satisfies outage.IsNoRoute only if those have no route either.
 func (c *call) lookUpOrJoin(ctx context.Context, cache apptainer.Cache) (source, error) {
 	hasPeers := c.opener.UsesAgent() || launch.IsParallel()
-	asksPeers := hasPeers && c.checkMountable() == nil
-	last := c.lastOutage()
-	if asksPeers || c.opener.HasSeeds() || last != open.NoOutage {
-		brief, cancel := origin.FailFast(ctx)
-		defer cancel()
-		var seen connections
-		s, err := c.lookUp(seen.trace(brief), cache)
-		if !origin.Unavailable(err) {
-			c.updateOutage(last, open.NoOutage)
-			return s, err
-		}
-		mayBeSlow := seen.connected.Load() && brief.Err() != nil && last != open.Silent
-		var peerErr error
-		switch {
-		case seen.connected.Load():
-		case asksPeers:
-			peerErr = c.startFromPeers(ctx, s, cache)
-		case c.opener.HasSeeds() && isDocker(s.URI) && cache != "":
-			var found source
-			found, peerErr = c.lookUpThroughAgent(ctx, cache)
-			if peerErr == nil {
-				return found, nil
-			}
-		}
-		if sitepolicy.IsRefusal(peerErr) {
-			return s, peerErr
-		}
-		isCached := c.isCached(cache.Last(s.URI))
-		if peerErr != nil && c.opener.HasSeeds() && !isCached {
-			if answer := showSeedsError(peerErr); answer != nil {
-				return s, answer
-			}
-		}
-		isBrief := last != open.NoOutage || c.opener.UsesAgent()
-		if isBrief && !mayBeSlow && isCached {
-			return s, err
+	joinsPeers := hasPeers && c.checkMountable() == nil
+	asksSeeds := c.opener.HasSeeds() && isDocker(c.ImageArg()) && cache != ""
+	if !joinsPeers && !asksSeeds {
+		return c.lookUpPatiently(ctx, cache)
+	}
+	s, hasConnected, err := c.lookUpBriefly(ctx, cache)
+	if !origin.Unavailable(err) {
+		return s, err
+	}
+	if hasConnected {
+		return c.lookUpPatiently(ctx, cache)
+	}
+	var peerErr error
+	if joinsPeers {
+		peerErr = c.startFromPeers(ctx, s, cache)
+	} else {
+		s, peerErr = c.lookUpThroughAgent(ctx, cache)
+	}
+	if peerErr == nil || sitepolicy.IsRefusal(peerErr) {
+		return s, peerErr
+	}
+	peersHaveRoute := open.HasRoute(peerErr)
+	if outage.IsNoRoute(err) && outage.IsNoRoute(peerErr) && !peersHaveRoute { // they have waited out the timeout
+		return s, err
+	}
+	if c.opener.HasSeeds() {
+		if answer := showSeedsError(peerErr); answer != nil {
+			return s, answer
 		}
 	}
-	var seen connections
-	began := time.Now()
-	s, err := c.lookUp(seen.trace(ctx), cache)
-	c.updateOutage(last, seen.outage(err))
-	if origin.Unavailable(err) && asksPeers && c.isCached(cache.Last(s.URI)) {
-		c.giveUpTogether(ctx, time.Since(began))
+	s, err = c.lookUpPatiently(ctx, cache)
+	if outage.IsNoRoute(err) && peersHaveRoute {
+		return s, origin.ErrUnreachable
 	}
 	return s, err
 }
 
-// giveUpTogether waits out the timeout of a lookup that has been retried for a while. The random pauses between retries make a step's
-// nodes give up seconds apart, and they would then not meet to share the cached image.
-func (c *call) giveUpTogether(ctx context.Context, retried time.Duration) {
-	rest := cmp.Or(c.opener.Config.Origin.ResolvePatience, origin.DefaultResolveWait) - retried
-	wasNearlyOver := rest > 0 && rest <= retried // unlike after an error that is hardly retried
-	if wasNearlyOver && launch.IsParallel() && c.opener.Config.Run.Share {
-		endWatch := c.opener.WatchWait(c.ImageArg(), c.waited, control.PartResolve)
-		_ = await.Sleep(ctx, rest)
-		endWatch()
-		c.waited.Lookup += rest
+// lookUpPatiently is lookUp with the registry's full timeout; see outage.Contact.Ask.
+func (c *call) lookUpPatiently(ctx context.Context, cache apptainer.Cache) (s source, err error) {
+	contact, done := c.contact()
+	defer done()
+	contact.HasFallback = func() bool { return c.isCached(c.lastEntry(cache)) }
+	err = contact.Ask(ctx, func(ctx context.Context) (err error) {
+		s, err = c.lookUp(ctx, cache)
+		return err
+	})
+	return s, err
+}
+
+// lookUpBriefly is lookUp with a short timeout.
+func (c *call) lookUpBriefly(ctx context.Context, cache apptainer.Cache) (s source, hasConnected bool, err error) {
+	contact, done := c.contact()
+	defer done()
+	hasConnected, err = contact.Try(ctx, func(ctx context.Context) (err error) {
+		s, err = c.lookUp(ctx, cache)
+		return err
+	})
+	return s, hasConnected, err
+}
+
+// contact returns this node's record for the image's registry. done closes its cache.
+func (c *call) contact() (_ outage.Contact, done func()) {
+	st, err := c.opener.Config.OpenStore()
+	if err != nil {
+		return outage.Contact{}, func() {}
 	}
+	ref, _ := origin.ParseReference(c.ImageArg()) // the lookup reports an error
+	return outage.ContactOf(st, ref), func() { _ = st.Close() }
+}
+
+// lastEntry returns the entry of the image's newest known version. It has no names if there is none.
+func (c *call) lastEntry(cache apptainer.Cache) apptainer.Entry {
+	uri := c.ImageArg()
+	last := cache.Last(uri)
+	if ref, _ := origin.ParseReference(uri); ref.Digest != "" && len(last.Names) == 0 && isDocker(uri) && cache != "" {
+		return c.site.Converted(cache, ref.Digest) // it may have been fetched by its tag
+	}
+	st := openExistingStore(c.opener.Config)
+	if st == nil {
+		return last
+	}
+	defer st.Close()
+	if c.opener.IsOutdated(st, cache, uri) {
+		return apptainer.Entry{}
+	}
+	return last
+}
+
+// awaitDownload waits while another process, perhaps on a login node, is filling an entry.
+func (c *call) awaitDownload(ctx context.Context, e apptainer.Entry) {
+	if len(e.Names) == 0 || c.isCached(e) {
+		return
+	}
+	lock, err := e.TryLock(ctx)
+	if errors.Is(err, apptainer.ErrLocked) {
+		c.announce("waiting for another task to download")
+		began := time.Now()
+		lock, err = e.LockUnless(ctx, func() bool { return c.isCached(e) })
+		c.waited.OtherTask += time.Since(began)
+	}
+	if err == nil {
+		lock.Release()
+	}
+}
+
+// warnOfCachedVersion tells the user which version is used without the registry's confirmation.
+func warnOfCachedVersion(uri string, e apptainer.Entry) {
+	record, _ := e.Record() // the real program leaves none
+	warnOnce(cachedVersionWarning(uri, cmp.Or(string(record.Digest), filepath.Base(e.Path()))))
+}
+
+func cachedVersionWarning(uri, version string) string {
+	return "the registry is unavailable; using the cached version of " + uri + " (" + version + ")"
 }
 
 // A finalAnswer ends a command without the real program, which would only report that this node has no route.
@@ -165,53 +215,16 @@ func tellOnce(tell func(string), sentence string) {
 	}
 }
 
-// connections notes how far the requests of a lookup got.
-type connections struct{ connected, answered atomic.Bool }
-
-func (c *connections) trace(ctx context.Context) context.Context {
-	return httptrace.WithClientTrace(ctx, &httptrace.ClientTrace{
-		ConnectDone:          func(_, _ string, err error) { c.connected.CompareAndSwap(false, err == nil) },
-		GotFirstResponseByte: func() { c.answered.Store(true) },
-	})
-}
-
-func (c *connections) outage(err error) open.Outage {
-	switch {
-	case !origin.Unavailable(err):
-		return open.NoOutage
-	case c.connected.Load() && !c.answered.Load():
-		return open.Silent
-	}
-	return open.Failing
-}
-
-func (c *call) lastOutage() open.Outage {
-	st := openExistingStore(c.opener.Config)
-	if st == nil {
-		return open.NoOutage
-	}
-	defer st.Close()
-	ref, _ := origin.ParseReference(c.ImageArg()) // the lookup reports an error
-	return open.LastOutage(st, ref)
-}
-
-func (c *call) updateOutage(last, now open.Outage) {
-	if last == now {
-		return
-	}
-	st, err := c.opener.Config.OpenStore()
-	if err != nil {
-		return
-	}
-	defer st.Close()
-	ref, _ := origin.ParseReference(c.ImageArg())
-	open.RecordOutage(st, ref, now)
-}
-
 // isCached reports whether the image can start without its registry. last is the entry that its name has last led to.
-func (c *call) isCached(last apptainer.Entry) bool {
-	_, hasLayers := c.withAllLayers(last)
-	return hasLayers || last.Find() != "" || c.isInStore()
+func (c *call) isCached(last apptainer.Entry) bool { return c.isInEntry(last) || c.isInStore() }
+
+// isInEntry reports whether Apptainer's cache has an entry's SIF, or all its layers.
+func (c *call) isInEntry(e apptainer.Entry) bool {
+	if e.Find() != "" {
+		return true
+	}
+	_, hasLayers := c.withAllLayers(e)
+	return hasLayers
 }
 
 // withAllLayers returns the source of an entry, and whether Apptainer's cache has all its layers.

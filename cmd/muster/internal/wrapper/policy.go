@@ -99,7 +99,6 @@ func (c *call) approveUnchanged(ctx context.Context, args []string) ([]string, e
 		if err := cmp.Or(c.applyRegistryOptions(), c.loadConfig()); err != nil {
 			return nil, cannotAsk(ctx, name, err)
 		}
-		c.opener.Confirmed = !command.Starts()
 		uri, err := c.approvedURI(ctx, source{URI: name})
 		args = command.WithImage(uri)
 		if command.Verb == "pull" && command.Output == "" { // otherwise the digest would name the file

@@ -17,6 +17,7 @@ import (
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/internal/hostpath"
+	"github.com/muster-hpc/muster/internal/outage"
 )
 
 // pullFlags are all that a pull or build may have for muster to do it.
@@ -48,8 +49,7 @@ func (c *call) pull(ctx context.Context) error {
 	} else {
 		s, err = c.lookUpForPull(ctx)
 	}
-	seedMayReach := c.opener.HasSeeds() && isDocker(s.URI) && origin.Unavailable(err)
-	if err != nil && !seedMayReach {
+	if err != nil {
 		return err
 	}
 	if s.hasEntry() {
@@ -64,18 +64,33 @@ func (c *call) pull(ctx context.Context) error {
 	return errPulled
 }
 
-// lookUpForPull gives up early if this node has no route to the registry, and a seed may have one.
+// lookUpForPull returns a source without an entry if this node has no route to the registry. The conversion then asks the agent,
+// and falls back on cached layers. Without an agent, a cached SIF of the newest known version serves.
 func (c *call) lookUpForPull(ctx context.Context) (source, error) {
-	if c.opener.HasSeeds() {
-		brief, cancel := origin.FailFast(ctx)
-		defer cancel()
-		var seen connections
-		s, err := c.lookUp(seen.trace(brief), c.openCache())
-		if !origin.Unavailable(err) || !seen.connected.Load() {
+	cache, unresolved := c.openCache(), c.newSource(c.ImageArg())
+	if c.opener.HasSeeds() && isDocker(unresolved.URI) {
+		s, hasConnected, err := c.lookUpBriefly(ctx, cache)
+		if !origin.Unavailable(err) {
 			return s, err
 		}
+		if !hasConnected {
+			return unresolved, nil
+		}
 	}
-	return c.lookUp(ctx, c.openCache())
+	s, err := c.lookUpPatiently(ctx, cache)
+	if !outage.IsNoRoute(err) {
+		return s, err
+	}
+	last := c.lastEntry(cache)
+	c.awaitDownload(ctx, last)
+	switch {
+	case !c.isCached(last):
+		return s, err
+	case last.Find() != "" && !c.opener.UsesAgent():
+		warnOfCachedVersion(unresolved.URI, last)
+		unresolved.Entry = last
+	}
+	return unresolved, nil
 }
 
 func (c *call) copyFromCache(ctx context.Context, s source, file string) error {

@@ -21,7 +21,6 @@ import (
 	"github.com/muster-hpc/muster/internal/credhelper"
 	"github.com/muster-hpc/muster/internal/errtext"
 	"github.com/muster-hpc/muster/internal/hostpath"
-	"github.com/muster-hpc/muster/internal/outage"
 	"github.com/muster-hpc/muster/lazyfs/tree"
 )
 
@@ -171,7 +170,7 @@ func (s *server) openImage(ctx context.Context, p tree.Presentation, notes io.Wr
 	if !s.isWanted(img.Image) {
 		return nil, errors.Join(errors.New("the image is not the version that was asked for"), img.Close())
 	}
-	if sentence := s.outageWarning(img.Offline, s.StagedOnly && s.opener.NeedsOtherTasks(img)); sentence != "" {
+	if sentence := s.outageWarning(img.Image, s.StagedOnly && s.opener.NeedsOtherTasks(img)); sentence != "" {
 		tellOnce(s.opener.Notify, sentence)
 	}
 	s.resolved = img.Resolved
@@ -185,14 +184,12 @@ func (s *server) openImage(ctx context.Context, p tree.Presentation, notes io.Wr
 	return img, nil
 }
 
-// outageWarning returns a sentence if the wrapper has turned to this node's peers because it could not reach the registry, and
-// otherwise "".
-func (v view) outageWarning(offline, needsOtherTasks bool) string {
-	askedPeers := v.StagedOnly && v.FileVersion == ""
+// outageWarning returns a sentence if the image has been opened without this node reaching the registry, and otherwise "".
+func (v view) outageWarning(img *image.Image, needsOtherTasks bool) string {
 	switch {
-	case v.Silent || !askedPeers:
-	case offline:
-		return v.Source.URI + ": " + outage.Warning
+	case v.Silent || v.FileVersion != "":
+	case img.Offline:
+		return cachedVersionWarning(v.Source.URI, string(img.Resolved.Digest))
 	case needsOtherTasks:
 		return "this node cannot reach the registry of " + v.Source.URI + ", so it depends on other nodes for the image; " +
 			"unless the registry is down, ask the administrator for a route, or for agents with cluster.seeds"
@@ -221,8 +218,7 @@ func (s *server) shareDownload(ctx context.Context, notes io.Writer) {
 	}
 }
 
-// isWanted reports whether an image is what the wrapper has found. A file may have been replaced since, and during an
-// outage muster's cache may give an older version of a tag.
+// isWanted reports whether an image is what the wrapper has found. A file may have been replaced since, or a tag moved.
 func (v view) isWanted(img *image.Image) bool {
 	if v.FileVersion != "" {
 		now, _ := versionOf(v.Source.URI)

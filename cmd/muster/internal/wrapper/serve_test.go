@@ -8,6 +8,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/cmd/muster/internal/open/jobswarm"
 )
@@ -25,9 +26,9 @@ func TestOutageWarning(t *testing.T) {
 		{askedPeers, false, true, "cannot reach the registry"},
 		{view{StagedOnly: true, Silent: true}, true, false, ""},
 		{view{StagedOnly: true, FileVersion: "1"}, false, true, ""},
-		{view{}, true, false, ""},
+		{view{}, true, false, "the registry is unavailable"},
 	} {
-		if got := c.view.outageWarning(c.offline, c.needsTasks); !strings.Contains(got, c.says) || (got == "") != (c.says == "") {
+		if got := c.view.outageWarning(&image.Image{Offline: c.offline}, c.needsTasks); !strings.Contains(got, c.says) || (got == "") != (c.says == "") {
 			t.Errorf("%+v: %q", c, got)
 		}
 	}

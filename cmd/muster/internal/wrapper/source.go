@@ -23,7 +23,6 @@ import (
 	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
 	"github.com/muster-hpc/muster/cmd/muster/internal/open"
 	"github.com/muster-hpc/muster/internal/credhelper"
-	"github.com/muster-hpc/muster/internal/outage"
 	"github.com/muster-hpc/muster/ztoc"
 )
 
@@ -82,7 +81,6 @@ func (s source) restore(st *store.Store) {
 		return
 	}
 	r.Restore(st, ref)
-	outage.LastUseOf(st, uint32(os.Geteuid()), ref, "").Record(r.Image.Digest)
 }
 
 // cachedIn reads the image's manifest and config from muster's cache. It fails if the image has not been resolved yet.

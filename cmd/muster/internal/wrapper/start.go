@@ -10,6 +10,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/runtime"
 	"github.com/muster-hpc/muster/cmd/muster/internal/container"
@@ -17,6 +18,7 @@ import (
 	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
 	"github.com/muster-hpc/muster/cmd/muster/internal/open"
 	"github.com/muster-hpc/muster/internal/jobenv"
+	"github.com/muster-hpc/muster/internal/outage"
 	"github.com/muster-hpc/muster/internal/sitepolicy"
 )
 
@@ -26,9 +28,24 @@ var mountOptions = []string{"writable", "fakeroot", "unsquash", "sharens", "pass
 // start executes the real program on an image from a registry. It returns only if that is not possible.
 func (c *call) start(ctx context.Context) error {
 	cache := c.openCache()
+	policy, isDigest := c.opener.Config.PullPolicy(), strings.Contains(c.ImageArg(), "@")
+	hasDigest := isDigest && c.isInEntry(c.lastEntry(cache))
+	hasVersion := policy.PrefersCache() && c.isCached(c.lastEntry(cache))
+	if hasDigest || hasVersion || policy == control.PullNever {
+		err := c.startCached(ctx, cache, nil)
+		if sitepolicy.IsRefusal(err) {
+			return err
+		}
+		explain("not starting from the cache: %v", err)
+	}
+	if policy == control.PullNever {
+		return finalAnswer{control.NeverPulled(c.ImageArg())}
+	}
 	s, err := c.lookUpOrJoin(ctx, cache)
-	if origin.Unavailable(err) {
-		return errors.Join(err, c.startOffline(ctx, cache))
+	needsNoRegistry := isDigest || policy.PrefersCache()
+	agentMayHaveIt := needsNoRegistry && origin.Unavailable(err)
+	if outage.IsNoRoute(err) || agentMayHaveIt {
+		return errors.Join(err, c.startCached(ctx, cache, open.ErrUsedCache))
 	}
 	if err != nil {
 		return err
@@ -87,36 +104,41 @@ func (c *call) isInStore() bool {
 	return hasImage(st, c.ImageArg())
 }
 
-// startOffline runs the version that the image's name has last led to.
-func (c *call) startOffline(ctx context.Context, cache apptainer.Cache) error {
+// startCached runs the newest known version of the image. lookup is open.ErrUsedCache if the registry has been asked in vain, and
+// otherwise nil.
+func (c *call) startCached(ctx context.Context, cache apptainer.Cache, lookup error) error {
 	last := c.agreeOnLast(cache)
+	c.awaitDownload(ctx, last)
 	s := c.newSource(c.ImageArg())
-	if !c.isCached(last) {
-		if c.opener.UsesAgent() && c.checkMountable() == nil {
-			return c.startFromPeers(ctx, s, cache)
-		}
-		return errors.New("the image is not cached")
-	}
-	warnOnce("the registry is unavailable; using the cached version of " + s.URI)
+	file := last.Find()
 	recorded, hasLayers := c.withAllLayers(last)
-	switch file := last.Find(); {
+	isInEntry := file != "" || hasLayers
+	if lookup != nil && isInEntry {
+		warnOfCachedVersion(s.URI, last)
+	}
+	switch {
 	case file != "":
-		if err := c.approve(ctx, source{URI: s.URI, Entry: last}); err != nil {
+		ref, _ := origin.ParseReference(s.URI) // otherwise there would be no entry
+		if err := c.approve(ctx, source{URI: s.URI, Digest: ref.Digest, Entry: last}); err != nil {
 			return err
 		}
-		return c.startSIF(ctx, file, open.ErrUsedCache)
+		return c.startSIF(ctx, file, lookup)
 	case hasLayers:
 		return c.startFrom(ctx, recorded)
+	case c.isInStore(): // package open applies the same rule there
+		s.Entry.Cache = cache
+		return c.startLazily(ctx, c.viewOf(s))
+	case c.opener.UsesAgent() && c.checkMountable() == nil:
+		return c.startFromPeers(ctx, s, cache)
 	}
-	s.Entry.Cache = cache
-	return c.startLazily(ctx, c.viewOf(s))
+	return errors.New("the image is not cached")
 }
 
-// agreeOnLast returns the entry that the image's name has last led to. If the step's first node runs another version, it pins the
+// agreeOnLast returns the entry of the image's newest known version. If the step's first node runs another version, it pins the
 // image to that one, because nodes may have separate caches.
 func (c *call) agreeOnLast(cache apptainer.Cache) apptainer.Entry {
 	s := c.newSource(c.ImageArg())
-	last := cache.Last(s.URI)
+	last := c.lastEntry(cache)
 	record, recordErr := last.Record() // the real program leaves none
 	ref, err := origin.ParseReference(s.URI)
 	if recordErr != nil || err != nil || ref.Digest != "" {

@@ -22,7 +22,7 @@ var Reloadable = []string{
 	"log.level", "origin.plain-http", "origin.certs-dir", "origin.connections", "origin.resolve-patience",
 	"origin.proxy", "origin.no-proxy", "agent.registries", "agent.registry-networks", "policy.command", "policy.job-nodes-only",
 	"hooks.deadline", "hooks.patience", "hooks.retries", "hooks.slurm-user", "hooks.pyxis-defaults", "run.writable-size",
-	"run.share", "run.share-files",
+	"run.share", "run.share-files", "pull",
 	"entry.profiles", "entry.binds", "entry.libraries", "entry.env", "entry.cdi", "entry.cdi-dirs",
 }
 

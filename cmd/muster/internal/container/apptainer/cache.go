@@ -205,6 +205,9 @@ func (e Entry) Remember(uri string) {
 	}
 }
 
+// Forget deletes what Remember has recorded for a URI.
+func (c Cache) Forget(uri string) { _ = os.Remove(c.linkOf(uri)) }
+
 // Last returns the entry that a URI has last led to. It has no names if there is none.
 func (c Cache) Last(uri string) Entry {
 	if c == "" {

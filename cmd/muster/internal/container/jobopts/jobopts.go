@@ -20,6 +20,7 @@ import (
 type Options struct {
 	Image    string // as the user wrote it; not validated
 	Ready    control.Ready
+	Pull     control.Pull // empty: the setting "pull" applies
 	Binds    []runtime.Bind
 	Mounts   []Mount
 	Workdir  string

@@ -39,6 +39,10 @@ var table = []option{
 		set: func(o *Options, s Setting) (err error) { o.Ready, err = control.ParseReady(s.Value); return err },
 	},
 	{
+		key: "pull", arg: "POLICY", help: "when to ask the registry what a tag means: always, missing or never",
+		set: func(o *Options, s Setting) (err error) { o.Pull, err = control.ParsePull(s.Value); return err },
+	},
+	{
 		key: "workdir", pyxis: "container-workdir", arg: "PATH", help: "working directory in the container",
 		set: func(o *Options, s Setting) error { o.Workdir = s.Value; return nil },
 	},

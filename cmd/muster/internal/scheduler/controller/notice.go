@@ -1,6 +1,7 @@
 package controller
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -92,7 +93,7 @@ func (r *Hooks) deliver(ctx context.Context, n notice, reader uint32) error {
 	if n.Event == jobPlanned || n.Event == jobAllocated {
 		_, err = r.Client.Stage(ctx, control.StageRequest{
 			Job: j.Stage(), Image: j.Image, Hosts: j.Hosts, Ready: j.Ready, UID: int64(j.UID), GID: int64(j.GID),
-			Array: j.Array, Announce: true,
+			Array: j.Array, Announce: true, Pull: cmp.Or(j.Pull, r.PullPolicy()),
 		}, nil)
 	} else {
 		_, err = r.Client.Unstage(ctx, control.UnstageRequest{Job: j.Stage(), Announced: true, Over: n.Event == jobEnded})

@@ -10,6 +10,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/cmd/muster/internal/scheduler/hook"
 	"github.com/muster-hpc/muster/cmd/muster/internal/scheduler/job"
 	"github.com/muster-hpc/muster/jobhooks"
@@ -93,6 +94,7 @@ func (r *Hooks) pollQueue(ctx context.Context, announced map[string]jobhooks.Job
 			continue
 		}
 		planned[j.ID] = true
+		j.Pull = control.PullAlways // the queue does not show the job's policy, and the current version satisfies any
 		before, known := announced[j.ID]
 		if known && before.Image == j.Image && slices.Equal(before.Hosts, j.Hosts) {
 			continue

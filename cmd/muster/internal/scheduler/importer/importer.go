@@ -100,7 +100,7 @@ func (r *Hooks) stagedSquashfs(ctx context.Context, step importerStep, ref origi
 	if !job.NotStaged(err) {
 		return file.Path, err
 	}
-	q := control.StageRequest{Job: step.own(), Image: ref.String(), Here: true, UID: -1, GID: -1}
+	q := control.StageRequest{Job: step.own(), Image: ref.String(), Here: true, UID: -1, GID: -1, Pull: r.PullPolicy()}
 	if q.Hosts, err = hostlist.ExpandAll(cmp.Or(os.Getenv("SLURM_STEP_NODELIST"), os.Getenv("SLURM_JOB_NODELIST"))); err != nil {
 		return "", err
 	}

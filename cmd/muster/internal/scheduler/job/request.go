@@ -22,7 +22,7 @@ import (
 
 // A Request is what a job or one of its steps asks for.
 type Request struct {
-	jobhooks.Job   // Image, Ready and Hosts are the step's own
+	jobhooks.Job   // Image, Ready, Pull and Hosts are the step's own
 	Options        jobopts.Options
 	Dir            string   // working directory on the host
 	Environ        []string // the job's environment
@@ -123,7 +123,7 @@ func (s *Request) Configure(settings []jobopts.Setting) (err error) {
 			return err
 		}
 	}
-	s.Image, s.Ready = s.Options.Image, s.Options.Ready
+	s.Image, s.Ready, s.Pull = s.Options.Image, s.Options.Ready, s.Options.Pull
 	switch {
 	case s.Image == "none":
 		return jobhooks.ErrNoImage

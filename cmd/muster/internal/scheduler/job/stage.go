@@ -19,7 +19,8 @@ import (
 type Stager struct {
 	Client   *control.Client
 	ExitCode func(error) int
-	ForStep  bool // see control.StageRequest
+	Pull     control.Pull // for jobs without a policy of their own
+	ForStep  bool         // see control.StageRequest
 	// SharedDir is true if the image is a shared directory. Each node's mount must then match that node's own view of the directory.
 	// Staging does not wait for an agent to restart, because the job can read the original directory instead.
 	SharedDir bool
@@ -31,7 +32,9 @@ type Stager struct {
 }
 
 // StagerOf returns the Stager of a hook.
-func StagerOf(c *hook.Call) Stager { return Stager{Client: c.Client, ExitCode: c.ExitCode} }
+func StagerOf(c *hook.Call) Stager {
+	return Stager{Client: c.Client, ExitCode: c.ExitCode, Pull: c.PullPolicy()}
+}
 
 const (
 	AgentTimeout = 5 * time.Second // of a short question to the agent
@@ -90,7 +93,7 @@ func (a Stager) request(ctx context.Context, j jobhooks.Job, secret map[string]s
 		Job: j.Stage(), Image: j.Image, Hosts: j.Hosts, Ready: j.Ready, UID: int64(j.UID), GID: int64(j.GID),
 		Here: true, Secret: secret, Revision: j.Revision, OwnFiles: a.SharedDir, Step: a.Step, Waited: time.Since(a.Since),
 	}
-	q.ForStep, q.CredentialHelper = a.ForStep, a.CredentialHelper
+	q.ForStep, q.CredentialHelper, q.Pull = a.ForStep, a.CredentialHelper, cmp.Or(j.Pull, a.Pull)
 	report, err := a.Client.Stage(ctx, q, func(e control.StageEvent) {
 		for _, h := range e.Hosts {
 			o.Mount, o.Ready, o.Offline, o.Fallback = h.Mount, h.Ready, h.Offline, h.Fallback

@@ -124,7 +124,7 @@ func (r *Hooks) saveComponentOptions(j jobhooks.Job, options string) error {
 // only if that description cannot depend on the step.
 func (r *Hooks) prepareSteps(j jobhooks.Job, options string, conf []byte) error {
 	settings, err := jobopts.Decode(options)
-	perStep := func(s jobopts.Setting) bool { return s.Name != "image" && s.Name != "image-ready" }
+	perStep := func(s jobopts.Setting) bool { return s.Name != "image" && !s.Is("ready") && !s.Is("pull") }
 	isPattern := func(e string) bool { return !strings.Contains(e, "=") }
 	if err != nil || len(settings) == 0 || slices.ContainsFunc(settings, perStep) ||
 		slices.ContainsFunc(r.Entry.Env, isPattern) || job.IsImageFile(j.Image) {

@@ -1,0 +1,101 @@
+package outage
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net/http/httptrace"
+	"os"
+	"strings"
+	"sync/atomic"
+
+	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/agent/store"
+)
+
+// noRoute is in the error of a node that has never connected to the registry. The text is part of the protocol, because only an
+// error's text and code pass between processes.
+const noRoute = "the node has never connected to it"
+
+// IsNoRoute reports whether an error says that a node cannot connect to the registry, and never has.
+func IsNoRoute(err error) bool { return err != nil && strings.Contains(err.Error(), noRoute) }
+
+// The contents of a Contact's record. There is none before the node's first attempt.
+const (
+	connected   = "connected"   // at least once; final
+	unreachable = "unreachable" // for a whole timeout
+)
+
+// A Contact is the cache's record of whether this node has ever connected to a registry. It tells a node without a route, on which a
+// cached version of a tag may start, from a registry that is down. The zero value records nothing, and never reports IsNoRoute.
+type Contact struct {
+	// HasFallback reports whether the caller can go on without the registry. It may be nil.
+	HasFallback func() bool
+
+	cache *store.Store
+	key   string
+}
+
+// ContactOf returns this node's record for the registry of ref. cache may be nil.
+func ContactOf(cache *store.Store, ref origin.Reference) Contact {
+	if ref.IsLocal() {
+		return Contact{}
+	}
+	node, _ := os.Hostname() // nodes may share the cache
+	return Contact{cache: cache, key: store.Key("contact of " + node + " with " + ref.Registry)}
+}
+
+// Ask runs a request with the registry's full timeout. A node that has already waited that long without ever connecting only tries
+// briefly whether that has changed, provided that the caller has a fallback.
+func (c Contact) Ask(ctx context.Context, request func(context.Context) error) error {
+	hasWaited := read(c.cache, c.key) == unreachable
+	if hasWaited && c.HasFallback != nil && c.HasFallback() {
+		hasConnected, err := c.Try(ctx, request)
+		if !hasConnected || !origin.Unavailable(err) {
+			return err
+		}
+	}
+	_, err := c.attempt(ctx, request)
+	if IsNoRoute(err) {
+		c.write(unreachable)
+	}
+	return err
+}
+
+// Try runs a request with a short timeout, and reports whether it has got a connection.
+func (c Contact) Try(ctx context.Context, request func(context.Context) error) (hasConnected bool, _ error) {
+	ctx, cancel := origin.FailFast(ctx)
+	defer cancel()
+	return c.attempt(ctx, request)
+}
+
+func (c Contact) attempt(ctx context.Context, request func(context.Context) error) (hasConnected bool, _ error) {
+	var gotConn atomic.Bool
+	err := request(httptrace.WithClientTrace(ctx, &httptrace.ClientTrace{GotConn: func(httptrace.GotConnInfo) { gotConn.Store(true) }}))
+	hasConnected = gotConn.Load() || err == nil
+	switch {
+	case hasConnected:
+		c.write(connected)
+	case c.cache != nil && errors.Is(err, origin.ErrUnreachable) && read(c.cache, c.key) != connected:
+		err = withoutRoute(err)
+	}
+	return hasConnected, err
+}
+
+// write ignores errors. A cache that cannot take the record cannot take an image either.
+func (c Contact) write(state string) {
+	if c.cache != nil && read(c.cache, c.key) != connected {
+		_ = c.cache.PutBytes(store.KindRef, c.key, []byte(state))
+	}
+}
+
+// withoutRoute makes an error satisfy IsNoRoute. Of an origin.Error, users see only the fields, so the text goes there.
+func withoutRoute(err error) error {
+	cause, ok := errors.AsType[*origin.Error](err)
+	if !ok {
+		return fmt.Errorf("%w, and %s", err, noRoute)
+	}
+	marked := *cause
+	marked.Message = strings.TrimPrefix(marked.Message+", and "+noRoute, ", and ")
+	return &marked
+}
