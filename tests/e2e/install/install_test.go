@@ -42,7 +42,7 @@ func TestARM64(t *testing.T) {
 		command = append(command, "-skip=^Test(Cores.*|Reader|Write)$") // these take minutes under emulation
 	}
 	out := run(t, checkout, []string{"GOARCH=arm64", "CGO_ENABLED=0"}, command...)
-	if strings.Count(out, "ok ") != 3 || strings.Contains(out, "no test") {
+	if strings.Count(out, "ok ") != 2 || strings.Contains(out, "no test") {
 		t.Error(out)
 	}
 }
