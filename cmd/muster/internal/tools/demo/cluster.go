@@ -114,7 +114,7 @@ func (d *demo) startNodes(ctx context.Context) (nodes []*node, err error) {
 		h.addr = "127.0.0.1:" + port
 		h.cmd = d.self(context.WithoutCancel(ctx), h.name, "agent", "--cluster-keys", filepath.Join(keys, "hosts", h.name),
 			"--network-control", "127.0.0.1", "--network-port", port, "--network-gossip-port", gossip,
-			"--agent-registry-networks", "127.0.0.1")
+			"--agent-registry-networks", "127.0.0.1", "--policy-job-nodes-only=false") // the demo has no scheduler
 		h.cmd.Stdout, h.cmd.Stderr = &h.log, &h.log
 		if err := h.cmd.Start(); err != nil {
 			return nodes, err
