@@ -16,6 +16,7 @@ import (
 
 var (
 	isTempName   = regexp.MustCompile(`^((` + warmTemp + `)?\d+-\d+|` + taskTemp + `[0-9a-f]{64}|` + unlinkedSocket + `[A-Z2-7]{26})$`).MatchString
+	hasHash      = regexp.MustCompile(`[0-9a-f]{32}`).MatchString
 	isRecordName = regexp.MustCompile(`^([0-9a-f]{64}|containerd-[0-9a-f]{32})$`).MatchString
 )
 
@@ -34,11 +35,14 @@ func (s *Store) isOwn(path string, e fs.DirEntry) (own, enter bool) {
 		_, isBlob := parseBlobName(name)
 		return isBlob, false
 	case filesDir:
-		return isKindDir(name) || path == inventoryFile, false
+		return isKindDir(name) || path == inventoryFile, isKindDir(name)
 	case imagesDir, pinsDir:
 		return isRecordName(name), false
 	case tmpDir:
 		return isTempName(name), false
+	}
+	if filepath.Dir(dir) == filesDir {
+		return hasHash(name), false
 	}
 	switch name {
 	case blobsDir, filesDir, imagesDir, pinsDir, tmpDir:

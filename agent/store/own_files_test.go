@@ -25,7 +25,7 @@ func plant(t *testing.T, file string) {
 }
 
 func TestDirectoryWithUsersFilesIsNoStore(t *testing.T) {
-	for _, name := range append([]string{"host", "usage", "files/notes.txt", "formats.txt"}, usersFiles...) {
+	for _, name := range append([]string{"host", "usage", "files/notes.txt", "files/ref/genome.fa", "formats.txt"}, usersFiles...) {
 		dir := t.TempDir()
 		plant(t, dir+"/"+name)
 		_, err := Open(dir, Options{})
