@@ -51,7 +51,7 @@ func (s *stage) serveCovers(mount Mount) error {
 		if err != nil {
 			return nil, err
 		}
-		return mount(context.Background(), m.Cover, Options{Name: m.Cover})
+		return mount(context.Background(), m.Cover, Options{})
 	}
 	err := s.wire.send(message{Mounted: true})
 	for err == nil {

@@ -37,7 +37,6 @@ func (e *CommandError) Error() string { return e.Text }
 
 // Options are what is known before the image is.
 type Options struct {
-	Name         string // of the image
 	Binds        []Bind
 	WritableSize int64 // bytes of memory for what the command writes; 0 is half of the memory
 	Terminal     bool  // give the command a terminal of its own, joined to the caller's

@@ -59,7 +59,7 @@ func serveRanks(r Request, launcher int) error {
 	}
 	return r.named(serve(isRecent, func(ctx context.Context) (offer, error) {
 		m, err := openMount(ctx, r, func(ctx context.Context) (*runtime.Session, error) {
-			options := runtime.Options{Name: r.Image, Context: r.SELinux}
+			options := runtime.Options{Context: r.SELinux}
 			return runtime.StartShared(ctx, options, launch.Environment(os.Environ()).Instance(launcher))
 		})
 		if err != nil {

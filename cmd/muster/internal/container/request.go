@@ -102,7 +102,7 @@ func newPlan(r Request, environ []string) (p plan, err error) {
 		return p, err
 	}
 	p.options = runtime.Options{
-		Name: r.Image, Binds: p.run.Mounts(), WritableSize: r.WritableSize, Runtime: r.Runtime, Context: r.SELinux,
+		Binds: p.run.Mounts(), WritableSize: r.WritableSize, Runtime: r.Runtime, Context: r.SELinux,
 		Terminal: r.TTY == "true", Interactive: p.run.Terminal, JobControl: true,
 	}
 	return p, nil

@@ -25,7 +25,7 @@ func ServeView(r Request, name string) error {
 	return r.named(serve(admitAll, func(ctx context.Context) (offer, error) {
 		var view runtime.View
 		m, err := openMount(ctx, r, func(ctx context.Context) (s *runtime.Session, err error) {
-			s, view, err = runtime.StartView(ctx, runtime.Options{Name: r.Image}, name)
+			s, view, err = runtime.StartView(ctx, runtime.Options{}, name)
 			return s, err
 		})
 		if err != nil {
