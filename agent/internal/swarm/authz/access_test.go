@@ -155,13 +155,14 @@ func TestChallenge(t *testing.T) {
 
 func TestDecisionsSurviveARestart(t *testing.T) {
 	n, _ := holder(t, true)
-	n.Authz.AllowImage("private", 1000, false)
-	n.Authz.AllowImage("public", 1000, true)
+	private, public := "127.0.0.1:1/private@"+string(layer.Digest), "127.0.0.1:1/public@"+string(layer.Digest)
+	n.Authz.AllowImage(private, 1000, false)
+	n.Authz.AllowImage(public, 1000, true)
 	z := authz.New(n.Node, n.Cache)
-	if !z.ImageAllowed("private", 1000) || z.ImageAllowed("private", 1001) || z.ImagePublic("private") {
+	if !z.ImageAllowed(private, 1000) || z.ImageAllowed(private, 1001) || z.ImagePublic(private) {
 		t.Error("the private image is not allowed to exactly its user")
 	}
-	if !z.ImageAllowed("public", 1001) || !z.ImagePublic("public") || !z.IsPublic(layer.Digest) {
+	if !z.ImageAllowed(public, 1001) || !z.ImagePublic(public) || !z.IsPublic(layer.Digest) {
 		t.Error("the public image is no longer public")
 	}
 }

@@ -122,67 +122,70 @@ func (z *Authorizer) IsPublic(d ztoc.Digest) bool {
 
 func user(uid uint32) string { return fmt.Sprint("uid ", uid) }
 
-// refusalKey names the verdict on the whole repository of an image. It exists only after a refusal, and overrides the approvals of the
-// repository's images, which cannot be listed.
-func refusalKey(image, who string) string {
+// A verdict is the time of a registry's answer, in Unix nanoseconds. One for an image (name@digest) is an approval. One for a whole
+// repository is a refusal, and cancels the earlier approvals of its images, which cannot be listed.
+
+func repositoryOf(image string) string {
 	ref, _ := origin.ParseReference(image) // validated with the request
-	return verdictKey(ref.Name(), who)
+	return ref.Name()
 }
 
-// AllowImage records that the registry served an image (name@digest) to a user, or anonymously.
-func (z *Authorizer) AllowImage(image string, uid uint32, anonymous bool) {
-	who := user(uid)
-	if anonymous {
-		who = anybody
+func (z *Authorizer) saveVerdict(subject, who string) {
+	z.save(verdictKey(subject, who), strconv.FormatInt(time.Now().UnixNano(), 10))
+}
+
+// verdict returns zero if there is none.
+func (z *Authorizer) verdict(subject, who string) time.Time {
+	text, _ := z.cache.ReadFile(store.KindRef, verdictKey(subject, who), 32)
+	nanoseconds, err := strconv.ParseInt(string(text), 10, 64)
+	if err != nil {
+		return time.Time{}
 	}
-	z.save(verdictKey(image, who), "yes")
-	z.ClearRefusal(image, uid, anonymous)
+	return time.Unix(0, nanoseconds)
 }
 
-// RefuseUser records that the registry has refused a user an image. That cancels the user's approvals in its repository.
-func (z *Authorizer) RefuseUser(image string, uid uint32) { z.save(refusalKey(image, user(uid)), "no") }
+// AllowImage records that the registry served an image (name@digest) to a user, perhaps anonymously.
+func (z *Authorizer) AllowImage(image string, uid uint32, anonymous bool) {
+	z.saveVerdict(image, user(uid))
+	if anonymous {
+		z.saveVerdict(image, anybody)
+	}
+}
+
+// RefuseUser records that the registry has refused a user an image.
+func (z *Authorizer) RefuseUser(image string, uid uint32) {
+	z.saveVerdict(repositoryOf(image), user(uid))
+}
 
 // RefuseAnonymous records that the registry has refused an image without credentials, so its repository is no longer public.
-func (z *Authorizer) RefuseAnonymous(image string) { z.save(refusalKey(image, anybody), "no") }
+func (z *Authorizer) RefuseAnonymous(image string) { z.saveVerdict(repositoryOf(image), anybody) }
 
-// ClearRefusal records that the registry has served an image of a repository to a user again.
-func (z *Authorizer) ClearRefusal(image string, uid uint32, anonymous bool) {
-	_ = z.cache.Store.Delete(store.KindRef, refusalKey(image, user(uid))) // there is seldom one
-	if anonymous {
-		_ = z.cache.Store.Delete(store.KindRef, refusalKey(image, anybody))
-	}
+// RefusedSince reports whether the registry has refused a user an image of the same repository at or after a time, which may be zero.
+func (z *Authorizer) RefusedSince(image string, uid uint32, since time.Time) bool {
+	refused := z.verdict(repositoryOf(image), user(uid))
+	return !refused.IsZero() && !refused.Before(since)
 }
 
-// IsRefused reports whether the registry's last answer to a user for an image's repository was a refusal.
-func (z *Authorizer) IsRefused(image string, uid uint32) bool { return z.isRefused(image, user(uid)) }
-
-func (z *Authorizer) isRefused(image, who string) bool {
-	verdict, _ := z.cache.ReadFile(store.KindRef, refusalKey(image, who), 8)
-	return string(verdict) == "no"
-}
-
-// ImageAllowed reports whether the registry has allowed a user an image, and not refused it since. It applies while the registry is down.
+// ImageAllowed reports whether a user may have an image without asking the registry again.
 func (z *Authorizer) ImageAllowed(image string, uid uint32) bool {
-	isApproved := !z.allowedAt(image, anybody).IsZero() || !z.allowedAt(image, user(uid)).IsZero()
-	return isApproved && !z.IsRefused(image, uid)
+	approved := z.verdict(image, user(uid))
+	if public := z.publicAt(image); time.Since(public) < publicTTL && public.After(approved) {
+		approved = public
+	}
+	return !approved.IsZero() && !z.RefusedSince(image, uid, approved)
 }
 
 // ImagePublic reports whether the registry recently served an image anonymously.
 func (z *Authorizer) ImagePublic(image string) bool {
-	return time.Since(z.allowedAt(image, anybody)) < verdictTTL
+	return time.Since(z.publicAt(image)) < verdictTTL
 }
 
-func (z *Authorizer) allowedAt(image, who string) (at time.Time) {
-	if z.isRefused(image, who) {
-		return at
+// publicAt returns when the registry last served an image anonymously, or zero if it has refused that since.
+func (z *Authorizer) publicAt(image string) time.Time {
+	if served := z.verdict(image, anybody); served.After(z.verdict(repositoryOf(image), anybody)) {
+		return served
 	}
-	if f, err := z.cache.Store.Get(store.KindRef, verdictKey(image, who)); err == nil {
-		defer f.Close()
-		if st, err := f.Stat(); err == nil {
-			at = st.ModTime()
-		}
-	}
-	return at
+	return time.Time{}
 }
 
 // covers reports whether access to a blob at a registry implies access to the cached bytes.

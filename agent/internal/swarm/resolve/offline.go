@@ -60,10 +60,9 @@ func (r *Resolver) RecordUse(q Request, p *Plan, img origin.Image) {
 		}
 	}
 	var confirmed time.Time
-	if q.resolvesTag() && q.Array == "" { // an array keeps the version of its first job
+	if !q.Pull.PrefersCache() && q.Array == "" { // an array keeps the version of its first job
 		// A signature has whole seconds, and the resolver's clock may be ahead.
 		confirmed = time.Now().Add(-max(0, time.Since(r.Authz.SignedAt(p.Spec))-time.Second))
-		r.Authz.ClearRefusal(q.Image, q.UID, false)
 	}
 	tag.Learn(outage.Version{Digest: img.Digest, Confirmed: confirmed})
 	r.KeepRecords(q, p, img)
@@ -88,7 +87,7 @@ func (r *Resolver) recordFailure(q Request, err error) {
 	}
 	if !q.Announced { // an announcement lacks the user's credentials
 		r.Authz.RefuseUser(q.Image, q.UID)
-		r.usersTag(q).Forget()
+		r.usersTag(q).Forget() // the record of a pinned image would outlast the refusal's
 	}
 }
 
@@ -114,11 +113,17 @@ func (r *Resolver) HasStarted(q Request) bool {
 // isAllowed reports whether this node has cached a version of q's image that the user may have without the registry's confirmation.
 func (r *Resolver) isAllowed(q Request, ref origin.Reference, version ztoc.Digest) bool {
 	img, err := image.CachedVersion(r.Image.Store, ref, version, q.Platform)
-	if err != nil || r.Authz.IsRefused(q.Image, q.UID) {
+	if err != nil {
 		return false
 	}
-	hasRun := r.usersTag(q).Version().Digest == img.Digest
-	return q.UID == 0 || hasRun || r.Authz.ImageAllowed(pinned(img), q.UID)
+	var approved time.Time
+	last := r.usersTag(q).Version()
+	if last.Digest == img.Digest {
+		approved = last.Confirmed
+	}
+	hasRun := last.Digest == img.Digest || q.UID == 0
+	mayRunAgain := hasRun && !r.Authz.RefusedSince(q.Image, q.UID, approved)
+	return mayRunAgain || r.Authz.ImageAllowed(pinned(img), q.UID)
 }
 
 // startsWithoutRegistry reports whether this node can resolve q from its cache.

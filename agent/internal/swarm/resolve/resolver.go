@@ -141,7 +141,7 @@ func (r *Resolver) resolve(ctx context.Context, q Request, originWait *stopwatch
 		return res, err
 	}
 	registry := authz.RegistryOf(ref)
-	accepted := ref != q.Image && r.Authz.ImagePublic(ref) && !r.Authz.IsRefused(ref, q.UID)
+	accepted := ref != q.Image && r.Authz.ImagePublic(ref) && r.Authz.ImageAllowed(ref, q.UID)
 	if accepted {
 		o.Access = image.AccessAssumed
 	}
