@@ -5,12 +5,12 @@ import (
 	"errors"
 	"fmt"
 	"net/http/httptrace"
-	"os"
 	"strings"
 	"sync/atomic"
 
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/store"
+	"github.com/muster-hpc/muster/internal/cachedimage"
 )
 
 // noRoute is in the error of a node that has never connected to the registry. The text is part of the protocol, because only an
@@ -34,6 +34,8 @@ type Contact struct {
 
 	cache *store.Store
 	key   string
+	// resolvedKey names the tag's cached manifest. Only a lookup of this node writes that, so it proves a connection too.
+	resolvedKey string
 }
 
 // ContactOf returns this node's record for the registry of ref. cache may be nil.
@@ -41,8 +43,18 @@ func ContactOf(cache *store.Store, ref origin.Reference) Contact {
 	if ref.IsLocal() {
 		return Contact{}
 	}
-	node, _ := os.Hostname() // nodes may share the cache
-	return Contact{cache: cache, key: store.Key("contact of " + node + " with " + ref.Registry)}
+	c := Contact{cache: cache, key: store.Key("contact of this node with " + ref.Registry)}
+	if ref.Digest == "" {
+		c.resolvedKey = cachedimage.RefKey(ref, "")
+	}
+	return c
+}
+
+// NoteRoute records that the node has reached the registry by other means, such as its agent.
+func (c Contact) NoteRoute() { c.write(connected) }
+
+func (c Contact) hasNeverConnected() bool {
+	return c.cache != nil && read(c.cache, c.key) != connected && !c.cache.Has(store.KindRef, c.resolvedKey)
 }
 
 // Ask runs a request with the registry's full timeout. A node that has already waited that long without ever connecting only tries
@@ -70,13 +82,16 @@ func (c Contact) Try(ctx context.Context, request func(context.Context) error) (
 }
 
 func (c Contact) attempt(ctx context.Context, request func(context.Context) error) (hasConnected bool, _ error) {
-	var gotConn atomic.Bool
-	err := request(httptrace.WithClientTrace(ctx, &httptrace.ClientTrace{GotConn: func(httptrace.GotConnInfo) { gotConn.Store(true) }}))
-	hasConnected = gotConn.Load() || err == nil
+	var accepted atomic.Bool
+	err := request(httptrace.WithClientTrace(ctx, &httptrace.ClientTrace{
+		ConnectDone: func(_, _ string, err error) { accepted.CompareAndSwap(false, err == nil) }, // even if the TLS handshake then stalls
+		GotConn:     func(httptrace.GotConnInfo) { accepted.Store(true) },                        // also an idle one
+	}))
+	hasConnected = accepted.Load() || err == nil
 	switch {
 	case hasConnected:
 		c.write(connected)
-	case c.cache != nil && errors.Is(err, origin.ErrUnreachable) && read(c.cache, c.key) != connected:
+	case errors.Is(err, origin.ErrUnreachable) && c.hasNeverConnected():
 		err = withoutRoute(err)
 	}
 	return hasConnected, err

@@ -75,6 +75,10 @@ func TestOnlyANodeThatNeverConnectedHasNoRoute(t *testing.T) {
 		httptrace.ContextClientTrace(ctx).GotConn(httptrace.GotConnInfo{})
 		return down
 	}
+	stalling := func(ctx context.Context) error {
+		httptrace.ContextClientTrace(ctx).ConnectDone("tcp", app.Registry, nil)
+		return down
+	}
 	working := func(context.Context) error { return nil }
 	for name, c := range map[string]struct {
 		requests []func(context.Context) error
@@ -83,6 +87,7 @@ func TestOnlyANodeThatNeverConnectedHasNoRoute(t *testing.T) {
 		"the first attempt":       {[]func(context.Context) error{refused}, true},
 		"a later attempt":         {[]func(context.Context) error{refused, refused}, true},
 		"an error of the server":  {[]func(context.Context) error{refused, failing}, false},
+		"a stalled TLS handshake": {[]func(context.Context) error{refused, stalling}, false},
 		"after such an error":     {[]func(context.Context) error{failing, refused}, false},
 		"after a successful pull": {[]func(context.Context) error{refused, working, refused}, false},
 	} {

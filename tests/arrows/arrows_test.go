@@ -52,7 +52,7 @@ var allowed = map[string]struct {
 	"internal/cpuload":     {nil, "it measures the CPUs, for agents and for starts without them"},
 	"internal/credhelper":  {[]string{"internal/stopwatch"}, "it measures credential helpers, for those who run them and those who report"},
 	"internal/startup":     {nil, "a rule about time knows no image"},
-	"internal/outage":      {[]string{"agent/origin", "agent/store", "ztoc"}, "it decides which version of an image is used: opening that version is the caller's business"},
+	"internal/outage":      {[]string{"agent/origin", "agent/store", "internal/cachedimage", "ztoc"}, "it knows which version of an image is the newest: opening that version is the caller's business"},
 	"internal/requeues":    {nil, "a prolog writes what the next agent reads"},
 	"internal/revocation":  {nil, "the issuer and the nodes read the same list"},
 	"internal/sitepolicy":  {[]string{"agent/origin"}, "it asks the site's command, and opens no image"},

@@ -244,7 +244,10 @@ func (l *Lease) keep(ctx context.Context, q control.StageRequest, progress *imag
 	}
 	// The job's other nodes are not starting now, and the tag may have moved.
 	q.Hosts, q.OwnCopy, q.Wanted = nil, "", ""
-	q.Waited = -1 // the program is already running
+	q.Waited = -1                                                   // the program is already running
+	if q.Pull == control.PullNever || first.resolved.Ref.IsFile() { // a renewal must not fail where the cache or the registry would do
+		q.Pull = control.PullMissing
+	}
 	if ref := first.resolved.Ref; !ref.IsFile() {
 		q.Image = ref.WithDigest(first.resolved.Digest).String()
 	}

@@ -80,7 +80,10 @@ func TestQuickStartWithoutRouteOut(t *testing.T) {
 	a.must(os.Mkdir(ada.Home+"/.docker", 0o755))
 	a.must(os.WriteFile(ada.Home+"/.docker/config.json", []byte(login), 0o644))
 	private := twoJobs("private")
-	a.same(a.ok("srun", "sh", "-c", "export DOCKER_CONFIG=/nonexistent; "+unpacked), "unpacked") // the seed is rejected, but the SIF is cached
+	if r := a.Run(ada, "srun", "sh", "-c", "exec 2>&1; export DOCKER_CONFIG=/nonexistent; "+unpacked); r.Code == 0 || !strings.Contains(r.Out, "HTTP 401") {
+		t.Errorf("a cached SIF, whose tag the registry no longer confirms to the seed: %+v", r)
+	}
+	a.same(a.ok("srun", "sh", "-c", "export DOCKER_CONFIG=/nonexistent MUSTER_PULL=missing; "+unpacked), "unpacked")
 	if r := a.Run(a.Users[1], "srun", "-N2", "--image="+private, "sh", "-c", which); r.Code == 0 || strings.Contains(r.Out, "private") {
 		t.Errorf("without credentials: %+v", r)
 	}

@@ -94,6 +94,9 @@ func (p Opener) ResolveThroughAgent(ctx context.Context, name string) (none orig
 	if leased == nil {
 		return none, cmp.Or(err, control.ErrNoAgent)
 	}
+	if leased.Offline && ref.Digest == "" { // a seed of 0.4.0 has fallen back on its cache
+		return none, origin.ErrUnreachable
+	}
 	return image.DecodeImage(leased.Resolved, ref, "")
 }
 
@@ -112,7 +115,7 @@ func (p Opener) openWhole(ctx context.Context, name string, ref origin.Reference
 		needsLayers = o.Verified || !p.StartsLazily(ctx, name, o.Platform)
 		copied, leave, agentErr = s.copyFromAgent(ctx, !needsLayers)
 		if copied != "" {
-			p.learn(p.tagOf(o.Store, ref, o.Platform), copied)
+			p.learn(p.tagOf(o.Store, ref, o.Platform), copied, began)
 		}
 		if o.OnResolved != nil {
 			o.OnResolved = p.approveCopy(ctx, s.launch.Job, copied)

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"os"
 	"strings"
+	"time"
 
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/image"
@@ -91,13 +92,12 @@ func (p Opener) tagOf(cache *store.Store, ref origin.Reference, platform string)
 	return outage.TagOf(cache, uint32(os.Geteuid()), ref, platform)
 }
 
-// learn records a version that the agent or another node has resolved.
-func (p Opener) learn(tag outage.Tag, manifest ztoc.Digest) {
+// learn records a version that the agent or another node has resolved after the time asked.
+func (p Opener) learn(tag outage.Tag, manifest ztoc.Digest, asked time.Time) {
 	if p.pullPolicy().PrefersCache() { // it may come from a cache
-		tag.Learn(outage.Version{Digest: manifest})
-		return
+		asked = time.Time{}
 	}
-	tag.Confirm(manifest)
+	tag.Learn(outage.Version{Digest: manifest, Confirmed: asked})
 }
 
 // newest returns the newest version of an image that this node or Apptainer's caches know. It copies the version's manifest from
@@ -139,26 +139,36 @@ func (p Opener) IsOutdated(node *store.Store, cache apptainer.Cache, name string
 		return false
 	}
 	known := p.tagOf(node, ref, "").Version()
-	return known.Confirmed.After(cache.LastSince(name)) && !leadsTo(cache, name, known.Digest)
+	return known.Confirmed.After(cache.LastSince(name)) && !leadsTo(cache.Last(name), node, ref, known.Digest)
 }
 
-// forgetOlderEntries keeps the user's other nodes from starting a version in Apptainer's caches that this command has found outdated.
-func (p Opener) forgetOlderEntries(name string, before, now outage.Version, platform string) {
-	hasMoved := now.Digest != before.Digest && !now.Confirmed.IsZero()
-	if !hasMoved || platform != "" || p.Apptainer != "" || strings.Contains(name, "@") { // the wrapper updates its cache by itself
+// spreadVersion passes on a version that this command has found to be new. The user's other nodes must then no longer start an
+// older one from Apptainer's caches.
+func (p Opener) spreadVersion(name string, ref origin.Reference, o image.Options, before outage.Version) {
+	now := p.tagOf(o.Store, ref, o.Platform).Version()
+	if now.Digest == before.Digest || now.Confirmed.IsZero() || ref.Digest != "" {
+		return
+	}
+	if p.NodeCache != nil {
+		p.tagOf(p.NodeCache, ref, o.Platform).Learn(now)
+	}
+	if o.Platform != "" || p.Wanted != "" { // the wrapper's lookup has updated its cache
 		return
 	}
 	for _, cache := range p.caches() {
-		if uri := dockerURI(name); !leadsTo(cache, uri, now.Digest) {
+		if uri := dockerURI(name); !leadsTo(cache.Last(uri), o.Store, ref, now.Digest) {
 			cache.Forget(uri)
 		}
 	}
 }
 
-// leadsTo reports whether a URI has last led to a version in Apptainer's cache.
-func leadsTo(cache apptainer.Cache, uri string, version ztoc.Digest) bool {
-	record, err := cache.Last(uri).Record()
-	return err == nil && record.Image.ResolvesFrom(version, "")
+// leadsTo reports whether an entry of Apptainer's cache is that of a version of ref.
+func leadsTo(e apptainer.Entry, node *store.Store, ref origin.Reference, version ztoc.Digest) bool {
+	if record, err := e.Record(); err == nil {
+		return record.Image.ResolvesFrom(version, "")
+	}
+	img, _ := image.CachedVersion(node, ref, version, "") // without it, the index is unknown
+	return e.IsOf(version) || e.IsOf(cmp.Or(img.IndexDigest, version))
 }
 
 func dockerURI(name string) string { return "docker://" + strings.TrimPrefix(name, "docker://") }

@@ -135,7 +135,7 @@ func (p Opener) shares(o image.Options) bool {
 func (p Opener) open(ctx context.Context, l *launch.Launch, name string, ref origin.Reference, o image.Options) (img *image.Image, leave func(), err error) {
 	tag := p.tagOf(o.Store, ref, o.Platform)
 	known := tag.Version()
-	defer func() { p.forgetOlderEntries(name, known, tag.Version(), o.Platform) }()
+	defer p.spreadVersion(name, ref, o, known)
 	if ref.Digest != "" || p.pullPolicy().PrefersCache() {
 		known = p.newest(name, ref, o)
 	}
@@ -149,6 +149,7 @@ func (p Opener) open(ctx context.Context, l *launch.Launch, name string, ref ori
 	if p.solo != nil {
 		p.solo.record.Launch = s.launchKey
 	}
+	began := time.Now()
 	img, leave, err = s.open(ctx)
 	if err != nil {
 		if p.StagedOnly && ref.IsLocal() && ctx.Err() == nil && !sitepolicy.IsRefusal(err) { // the caller goes on with the file itself
@@ -162,8 +163,8 @@ func (p Opener) open(ctx context.Context, l *launch.Launch, name string, ref ori
 	if img.Offline && leave != nil {
 		o.Log.Warn(outage.Warning, "image", ref, "digest", img.Resolved.Digest)
 	}
-	if leave != nil {
-		p.learn(tag, img.Resolved.Digest)
+	if leave != nil && !img.Offline {
+		p.learn(tag, img.Resolved.Digest, began)
 	}
 	if p.Apptainer == "" { // the wrapper removes its images from this cache
 		tag.KeepWith(img.Resolved.Digest)

@@ -5,7 +5,6 @@ import (
 	"errors"
 	"io"
 	"os"
-	"path/filepath"
 	"strings"
 	"testing"
 	"time"
@@ -189,26 +188,36 @@ func TestPullPolicies(t *testing.T) {
 	expect(control.PullNever, "", false)
 }
 
-// Two nodes share a cache.
 func TestOnlyANodeWithoutARouteStartsACachedTag(t *testing.T) {
-	p, r := newOpener(t), newTagRegistry(t)
+	login, r := newOpener(t), newTagRegistry(t)
 	r.push("first")
-	want, err := r.version(p, control.PullAlways)
-	must(t, err)
+	img := r.open(login)
 	must(t, r.proxy.Down())
-	if _, err := r.version(p, control.PullAlways); !errors.Is(err, origin.ErrUnreachable) || !strings.Contains(err.Error(), "--pull=missing") {
+	if _, err := r.version(login, control.PullAlways); !errors.Is(err, origin.ErrUnreachable) || !strings.Contains(err.Error(), "--pull=missing") {
 		t.Errorf("a node that has reached the registry: %v", err)
 	}
-	cache, err := p.Config.OpenStore()
-	must(t, err)
-	defer cache.Close()
-	records, _ := filepath.Glob(cache.Dir() + "/files/ref/*")
-	for _, file := range records {
-		if text, _ := os.ReadFile(file); string(text) == "connected" { // another node has another record
-			must(t, os.Remove(file))
-		}
+
+	compute := newOpener(t)
+	compute.Apptainer = apptainer.Cache(t.TempDir())
+	uri, entry := "docker://"+r.proxy.Addr+"/app", apptainer.Site{}.Converted(compute.Apptainer, img.Resolved.Digest)
+	must(t, os.MkdirAll(compute.Apptainer.Blobs(), 0o700))
+	must(t, os.MkdirAll(compute.Apptainer.Indexes(), 0o700))
+	var layer bytes.Buffer
+	must(t, img.CopyLayer(t.Context(), &layer, 0))
+	must(t, compute.Apptainer.PutDocument(layer.Bytes()))
+	must(t, entry.PutRecord(apptainer.Record{URI: uri, Digest: img.Resolved.Digest, Image: img.Resolved}))
+	entry.Remember(uri + ":latest")
+	if got, err := r.version(compute, control.PullAlways); got != img.Resolved.Digest {
+		t.Errorf("a node that never has: got %q, want %s: %v", got, img.Resolved.Digest, err)
 	}
-	if got, err := r.version(p, control.PullAlways); got != want {
-		t.Errorf("a node that never has: got %q, want %s: %v", got, want, err)
+
+	must(t, r.proxy.Up())
+	r.push("second")
+	login.Apptainer = compute.Apptainer
+	r.open(login) // as 'apptainer build' does
+	must(t, r.proxy.Down())
+	compute.Config.Store.Dir = t.TempDir() + "/store"
+	if got, err := r.version(compute, control.PullAlways); err == nil {
+		t.Errorf("%s starts after another node has fetched a newer version", got)
 	}
 }

@@ -167,6 +167,9 @@ func (s *start) open(ctx context.Context) (img *image.Image, leave func(), err e
 		img, leave, err = s.fromAgent(ctx, way)
 		s.agent, s.agentErr, s.agentWait = false, err, time.Since(began)
 		s.countAgentAttempt(err, s.agentWait, lookup)
+		if err == nil && way == agentAlone {
+			outage.ContactOf(s.options.Store, s.ref).NoteRoute()
+		}
 		// The nodes with a working agent have not waited for a later start.
 		s.parallel = way == agentWithStep && !s.isOtherFile(err)
 	default:

@@ -16,6 +16,7 @@ import (
 	"github.com/google/renameio/v2"
 	"golang.org/x/sys/unix"
 
+	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/cmd/muster/internal/account"
 	"github.com/muster-hpc/muster/internal/hostpath"
 	"github.com/muster-hpc/muster/ztoc"
@@ -194,32 +195,60 @@ func freshOpen(name string) (*os.File, error) {
 
 func (e Entry) workDir() string { return filepath.Join(e.Cache.workDir(), filepath.Base(e.Names[0])) }
 
+// IsOf reports whether any release of Apptainer or SingularityCE names the conversion of a digest like this entry.
+func (e Entry) IsOf(d ztoc.Digest) bool {
+	names := Site{Release: 103}.Converted(e.Cache, d).Names
+	return slices.ContainsFunc(e.Names, func(name string) bool { return strings.HasSuffix(name, d.Hex()) || slices.Contains(names, name) })
+}
+
+// linkOf returns the link that says where a URI has last led. All spellings of a name have one link.
 func (c Cache) linkOf(uri string) string {
+	scheme, _, _ := strings.Cut(uri, "://")
+	if ref, err := origin.ParseReference(uri); err == nil {
+		uri = scheme + "://" + ref.String()
+	}
+	return c.linkOfSpelling(uri)
+}
+
+func (c Cache) linkOfSpelling(uri string) string {
 	return filepath.Join(c.workDir(), ztoc.DigestOf([]byte(runtime.GOARCH+" "+uri)).Hex()+".uri")
+}
+
+// existingLink is linkOf, unless only a release up to 0.4.0 has made a link, for this spelling.
+func (c Cache) existingLink(uri string) string {
+	link := c.linkOf(uri)
+	if _, err := os.Lstat(link); err != nil {
+		return c.linkOfSpelling(uri)
+	}
+	return link
 }
 
 // Remember records that a URI has led to this entry.
 func (e Entry) Remember(uri string) {
-	if !slices.Equal(e.Cache.Last(uri).Names, e.Names) {
-		_ = renameio.Symlink(strings.Join(e.Names, " "), e.Cache.linkOf(uri))
+	link, target := e.Cache.linkOf(uri), strings.Join(e.Names, " ")
+	if recorded, _ := os.Readlink(link); recorded != target {
+		_ = renameio.Symlink(target, link)
 	}
 }
 
 // Forget deletes what Remember has recorded for a URI.
-func (c Cache) Forget(uri string) { _ = os.Remove(c.linkOf(uri)) }
+func (c Cache) Forget(uri string) {
+	_ = os.Remove(c.linkOf(uri))
+	_ = os.Remove(c.linkOfSpelling(uri))
+}
 
 // Last returns the entry that a URI has last led to. It has no names if there is none.
 func (c Cache) Last(uri string) Entry {
 	if c == "" {
 		return Entry{}
 	}
-	names, _ := os.Readlink(c.linkOf(uri))
+	names, _ := os.Readlink(c.existingLink(uri))
 	return Entry{c, strings.Fields(names)}
 }
 
 // LastSince returns when the result of Last has changed, or the zero time.
 func (c Cache) LastSince(uri string) time.Time {
-	info, err := os.Lstat(c.linkOf(uri))
+	info, err := os.Lstat(c.existingLink(uri))
 	if err != nil || c == "" {
 		return time.Time{}
 	}
