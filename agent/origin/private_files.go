@@ -30,8 +30,8 @@ func isPrivate(file string) bool {
 	if err != nil {
 		return true
 	}
-	for needed := os.FileMode(0o004); path != "/"; path, needed = filepath.Dir(path), 0o001 {
-		if st, err := os.Stat(path); err != nil || st.Mode()&needed == 0 {
+	for needed := os.FileMode(0o044); path != "/"; path, needed = filepath.Dir(path), 0o011 { // a mode may exclude just the group
+		if st, err := os.Stat(path); err != nil || st.Mode()&needed != needed {
 			return true
 		}
 	}
