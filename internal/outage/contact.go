@@ -5,6 +5,8 @@ import (
 	"errors"
 	"fmt"
 	"net/http/httptrace"
+	"os"
+	"path/filepath"
 	"strings"
 	"sync/atomic"
 
@@ -20,30 +22,30 @@ const noRoute = "the node has never connected to it"
 // IsNoRoute reports whether an error says that a node cannot connect to the registry, and never has.
 func IsNoRoute(err error) bool { return err != nil && strings.Contains(err.Error(), noRoute) }
 
-// The contents of a Contact's record. There is none before the node's first attempt.
+// The marks of a Contact. They are empty files beside the cached data, so that neither eviction nor 'muster cache clean' removes them.
 const (
-	connected   = "connected"   // at least once; final
-	unreachable = "unreachable" // for a whole timeout
+	connected   = ".connected"   // at least once
+	unreachable = ".unreachable" // for a whole timeout
 )
 
-// A Contact is the cache's record of whether this node has ever connected to a registry. It tells a node without a route, on which a
-// cached version of a tag may start, from a registry that is down. The zero value records nothing, and never reports IsNoRoute.
+// A Contact records whether this node has ever connected to a registry. It tells a node without a route, on which a cached version of
+// a tag may start, from a registry that is down. The zero value records nothing, and never reports IsNoRoute.
 type Contact struct {
 	// HasFallback reports whether the caller can go on without the registry. It may be nil.
 	HasFallback func() bool
 
 	cache *store.Store
-	key   string
+	marks string // their path, without the suffix
 	// resolvedKey names the tag's cached manifest. Only a lookup of this node writes that, so it proves a connection too.
 	resolvedKey string
 }
 
 // ContactOf returns this node's record for the registry of ref. cache may be nil.
 func ContactOf(cache *store.Store, ref origin.Reference) Contact {
-	if ref.IsLocal() {
+	if ref.IsLocal() || cache == nil {
 		return Contact{}
 	}
-	c := Contact{cache: cache, key: store.Key("contact of this node with " + ref.Registry)}
+	c := Contact{cache: cache, marks: filepath.Join(cache.Dir(), "state", "registries", store.Key(ref.Registry))}
 	if ref.Digest == "" {
 		c.resolvedKey = cachedimage.RefKey(ref, "")
 	}
@@ -51,16 +53,16 @@ func ContactOf(cache *store.Store, ref origin.Reference) Contact {
 }
 
 // NoteRoute records that the node has reached the registry by other means, such as its agent.
-func (c Contact) NoteRoute() { c.write(connected) }
+func (c Contact) NoteRoute() { c.mark(connected) }
 
 func (c Contact) hasNeverConnected() bool {
-	return c.cache != nil && read(c.cache, c.key) != connected && !c.cache.Has(store.KindRef, c.resolvedKey)
+	return c.cache != nil && !c.has(connected) && !c.cache.Has(store.KindRef, c.resolvedKey)
 }
 
 // Ask runs a request with the registry's full timeout. A node that has already waited that long without ever connecting only tries
 // briefly whether that has changed, provided that the caller has a fallback.
 func (c Contact) Ask(ctx context.Context, request func(context.Context) error) error {
-	hasWaited := read(c.cache, c.key) == unreachable
+	hasWaited := c.has(unreachable) && c.hasNeverConnected()
 	if hasWaited && c.HasFallback != nil && c.HasFallback() {
 		hasConnected, err := c.Try(ctx, request)
 		if !hasConnected || !origin.Unavailable(err) {
@@ -69,7 +71,7 @@ func (c Contact) Ask(ctx context.Context, request func(context.Context) error) e
 	}
 	_, err := c.attempt(ctx, request)
 	if IsNoRoute(err) {
-		c.write(unreachable)
+		c.mark(unreachable)
 	}
 	return err
 }
@@ -90,18 +92,27 @@ func (c Contact) attempt(ctx context.Context, request func(context.Context) erro
 	hasConnected = accepted.Load() || err == nil
 	switch {
 	case hasConnected:
-		c.write(connected)
+		c.mark(connected)
 	case errors.Is(err, origin.ErrUnreachable) && c.hasNeverConnected():
 		err = withoutRoute(err)
 	}
 	return hasConnected, err
 }
 
-// write ignores errors. A cache that cannot take the record cannot take an image either.
-func (c Contact) write(state string) {
-	if c.cache != nil && read(c.cache, c.key) != connected {
-		_ = c.cache.PutBytes(store.KindRef, c.key, []byte(state))
+func (c Contact) has(mark string) bool {
+	_, err := os.Lstat(c.marks + mark)
+	return c.cache != nil && err == nil
+}
+
+// mark ignores errors. A cache that cannot take an empty file cannot take an image either.
+func (c Contact) mark(mark string) {
+	if c.cache == nil || c.has(mark) {
+		return
 	}
+	dir := filepath.Dir(c.marks)
+	_ = os.Mkdir(filepath.Dir(dir), 0o700) // unlike MkdirAll, this does not bring back a deleted cache
+	_ = os.Mkdir(dir, 0o700)
+	_ = os.WriteFile(c.marks+mark, nil, 0o600)
 }
 
 // withoutRoute makes an error satisfy IsNoRoute. Of an origin.Error, users see only the fields, so the text goes there.

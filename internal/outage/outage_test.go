@@ -41,6 +41,7 @@ func TestTagKeepsItsNewestVersion(t *testing.T) {
 		{"a later one", func() { tag.Learn(Version{v1, time.Now().Add(time.Hour)}) }, v1},
 		{"another user's", func() { TagOf(cache, 1001, app, "").Confirm(v2) }, v1},
 		{"the registry, despite the other node's clock", func() { tag.Confirm(v2) }, v2},
+		{"one that names the node's platform", func() { TagOf(cache, 1000, app, origin.DefaultPlatform()).Confirm(v1) }, v1},
 		{"a deleted tag", tag.Forget, ""},
 		{"a record of 0.4.0", func() { _ = cache.PutBytes(store.KindRef, tag.Key, []byte(v1)) }, v1},
 	} {

@@ -59,13 +59,16 @@ func TagOf(cache *store.Store, uid uint32, ref origin.Reference, platform string
 	if ref.IsLocal() {
 		cache = nil
 	}
+	if platform == origin.DefaultPlatform() {
+		platform = ""
+	}
 	return Tag{store.Key(fmt.Sprintf("last used by uid %d: %s %s", uid, ref, platform)), cache}
 }
 
 // Version returns the recorded version, or the zero value. The record is a digest, optionally followed by a space and the time of
 // its confirmation in Unix nanoseconds.
 func (t Tag) Version() (v Version) {
-	digest, confirmed, _ := strings.Cut(read(t.cache, t.Key), " ")
+	digest, confirmed, _ := strings.Cut(t.read(), " ")
 	v.Digest, _ = ztoc.ParseDigest(digest)
 	if nanoseconds, err := strconv.ParseInt(confirmed, 10, 64); err == nil && v.Digest != "" {
 		v.Confirmed = time.Unix(0, nanoseconds)
@@ -119,12 +122,12 @@ func (t Tag) KeepWith(manifest ztoc.Digest, others ...store.File) {
 	}
 }
 
-// read returns a short record, or "" if there is none. cache may be nil.
-func read(cache *store.Store, key string) string {
-	if cache == nil {
+// read returns the record's text, or "" if there is none.
+func (t Tag) read() string {
+	if t.cache == nil {
 		return ""
 	}
-	f, err := cache.Get(store.KindRef, key)
+	f, err := t.cache.Get(store.KindRef, t.Key)
 	if err != nil {
 		return ""
 	}

@@ -52,6 +52,7 @@ func TestFailureMessages(t *testing.T) {
 
 	// With four nodes, one is not a resolver.
 	h, hosts := startNodes(t, 4, "MUSTER_ORIGIN_CERTS_DIR="+certs, "MUSTER_ORIGIN_RESOLVE_PATIENCE=200ms", "NO_PROXY=*", "no_proxy=*")
+	const noRoute = ", and the node has never connected to it"
 	all := registry.Match{}
 	for _, tt := range []struct {
 		name, image string
@@ -65,8 +66,8 @@ func TestFailureMessages(t *testing.T) {
 			"not found: blob " + layer + ": HTTP 404", "push the image again", "push the image again",
 		},
 		{"denied", answering(all, 403, "DENIED", "ask Ann; not Bob"), 4, "not authorised: HTTP 403: ask Ann, not Bob", "docker login", "docker login"},
-		{"DNS", unknown + "/app:1", 5, "registry unreachable: DNS does not know " + unknown, "spelling", "spelling"},
-		{"refused", nobodyListens(t) + "/app:1", 5, "registry unreachable: connection refused", "try again later", "check the network"},
+		{"DNS", unknown + "/app:1", 5, "registry unreachable: DNS does not know " + unknown + noRoute, "spelling", "spelling"},
+		{"refused", nobodyListens(t) + "/app:1", 5, "registry unreachable: connection refused" + noRoute, "try again later", "check the network"},
 		{
 			"plain HTTP", plain + "/app:1", 5, "registry unreachable: it does not use TLS",
 			"ask an administrator to add " + plain + " to origin.plain-http", "--origin-plain-http " + plain,

@@ -164,6 +164,7 @@ func TestWrapperDuringOutage(t *testing.T) {
 		t.Errorf("a node that has reached the registry starts a tag without it: %+v", r)
 	}
 	s.download(activate+"MUSTER_PULL=missing "+readData, "version 2")
+	s.download(activate+`"$MUSTER" run --pull=never ${IMAGE#docker://} cat /opt/data && "$MUSTER" run --pull=never ${IMAGE#docker://} cat /opt/data`, "version 2.*version 2")
 	const withoutRoute = activate + "export MUSTER_STORE_DIR=$HOME/node2\n"
 	s.download(withoutRoute+"MUSTER_ORIGIN_RESOLVE_PATIENCE=1s "+readData, `using the cached version.*\(sha256:.*version 2`)
 	s.download(withoutRoute+"MUSTER_ORIGIN_RESOLVE_PATIENCE=1h "+readData, "using the cached version.*version 2") // only the first start retries

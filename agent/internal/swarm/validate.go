@@ -104,7 +104,7 @@ func (sw *Swarm) RequestOf(ctx context.Context, c control.Caller, q control.Stag
 	return o, nil
 }
 
-// currentRevision returns the Revision with which a request joins an earlier one only if its file or tag is unchanged.
+// currentRevision returns the Revision with which a request joins the previous one only if its file or tag is unchanged.
 func (sw *Swarm) currentRevision(ctx context.Context, q resolve.Request, ref origin.Reference) string {
 	if ref.File != "" {
 		return q.FileRevision(ctx)
@@ -113,11 +113,9 @@ func (sw *Swarm) currentRevision(ctx context.Context, q resolve.Request, ref ori
 	if len(earlier) == 0 || ref.Digest != "" {
 		return ""
 	}
-	current := sw.Resolver.Current(ctx, q)
-	for _, j := range earlier {
-		if j.Plan().Spec.Manifest == current {
-			return j.Request().Revision
-		}
+	last := slices.MaxFunc(earlier, func(a, b *Job) int { return a.Progress.Began.Compare(b.Progress.Began) })
+	if last.Plan().Spec.Manifest == sw.Resolver.Current(ctx, q) {
+		return last.Request().Revision
 	}
 	return rand.Text()
 }

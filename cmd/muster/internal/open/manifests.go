@@ -10,7 +10,6 @@ import (
 
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/store"
-	"github.com/muster-hpc/muster/cmd/muster/internal/container/apptainer"
 	"github.com/muster-hpc/muster/cmd/muster/internal/lifecycle"
 	"github.com/muster-hpc/muster/cmd/muster/internal/open/jobswarm"
 	"github.com/muster-hpc/muster/ztoc"
@@ -124,10 +123,8 @@ func (l localFirst) resolveWith(ctx context.Context, platform string, kept [][]b
 		return l.Repository.Resolve(ctx, platform)
 	}
 	for _, cache := range l.caches() {
-		for _, site := range []apptainer.Site{{}, {Singularity: true}} {
-			record, _ := site.Converted(cache, d).Record() // it exists if the wrapper has started the image
-			kept = slices.Concat(kept, manifestsOf(record.Image))
-		}
+		record, _ := cache.Recorded(d).Record() // it exists if the wrapper has started the image
+		kept = slices.Concat(kept, manifestsOf(record.Image))
 	}
 	cached := func(d ztoc.Digest) (origin.Manifest, bool) { return l.cachedManifest(ctx, d, kept) }
 	if _, ok := cached(d); !ok {

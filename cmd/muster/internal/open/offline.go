@@ -108,7 +108,7 @@ func (p Opener) newest(name string, ref origin.Reference, o image.Options) outag
 		newest = outage.Newest(newest, p.tagOf(p.NodeCache, ref, o.Platform).Version())
 	}
 	newest.Digest = cmp.Or(ref.Digest, newest.Digest)
-	if ref.IsLocal() || o.Platform != "" {
+	if ref.IsLocal() || !isOwnPlatform(o.Platform) {
 		return newest
 	}
 	if p.NodeCache != nil {
@@ -118,7 +118,11 @@ func (p Opener) newest(name string, ref origin.Reference, o image.Options) outag
 	}
 	for _, cache := range p.caches() {
 		since := cache.LastSince(dockerURI(name))
-		record, err := cache.Last(dockerURI(name)).Record()
+		entry := cache.Last(dockerURI(name))
+		if ref.Digest != "" && len(entry.Names) == 0 { // the wrapper may have fetched it by its tag
+			entry = cache.Recorded(ref.Digest)
+		}
+		record, err := entry.Record()
 		isSame := err == nil && record.Image.ResolvesFrom(newest.Digest, "")
 		isNewer := ref.Digest == "" && since.After(newest.Confirmed)
 		if isNewer {
@@ -152,7 +156,7 @@ func (p Opener) spreadVersion(name string, ref origin.Reference, o image.Options
 	if p.NodeCache != nil {
 		p.tagOf(p.NodeCache, ref, o.Platform).Learn(now)
 	}
-	if o.Platform != "" || p.Wanted != "" { // the wrapper's lookup has updated its cache
+	if !isOwnPlatform(o.Platform) || p.Wanted != "" { // the wrapper's lookup has updated its cache
 		return
 	}
 	for _, cache := range p.caches() {
@@ -169,6 +173,11 @@ func leadsTo(e apptainer.Entry, node *store.Store, ref origin.Reference, version
 	}
 	img, _ := image.CachedVersion(node, ref, version, "") // without it, the index is unknown
 	return e.IsOf(version) || e.IsOf(cmp.Or(img.IndexDigest, version))
+}
+
+// isOwnPlatform reports whether Apptainer's caches have images of a platform.
+func isOwnPlatform(platform string) bool {
+	return platform == "" || platform == origin.DefaultPlatform()
 }
 
 func dockerURI(name string) string { return "docker://" + strings.TrimPrefix(name, "docker://") }

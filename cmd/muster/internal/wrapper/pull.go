@@ -68,6 +68,10 @@ func (c *call) pull(ctx context.Context) error {
 // and falls back on cached layers. Without an agent, a cached SIF of the newest known version serves.
 func (c *call) lookUpForPull(ctx context.Context) (source, error) {
 	cache, unresolved := c.openCache(), c.newSource(c.ImageArg())
+	if ref, _ := origin.ParseReference(unresolved.URI); ref.Digest != "" && c.lastEntry(cache).Find() != "" { // it needs no registry
+		unresolved.Digest, unresolved.Entry = ref.Digest, c.lastEntry(cache)
+		return unresolved, nil
+	}
 	if c.opener.HasSeeds() && isDocker(unresolved.URI) {
 		s, hasConnected, err := c.lookUpBriefly(ctx, cache)
 		if !origin.Unavailable(err) {

@@ -195,10 +195,22 @@ func freshOpen(name string) (*os.File, error) {
 
 func (e Entry) workDir() string { return filepath.Join(e.Cache.workDir(), filepath.Base(e.Names[0])) }
 
-// IsOf reports whether any release of Apptainer or SingularityCE names the conversion of a digest like this entry.
+// namings has one Site for each way in which the releases of Apptainer and SingularityCE name a conversion.
+var namings = []Site{{Release: 104}, {Release: 103}, {Singularity: true}, {Singularity: true, Release: 310}, {Singularity: true, Release: 400}}
+
+// IsOf reports whether the entry is the conversion of a digest.
 func (e Entry) IsOf(d ztoc.Digest) bool {
-	names := Site{Release: 103}.Converted(e.Cache, d).Names
-	return slices.ContainsFunc(e.Names, func(name string) bool { return strings.HasSuffix(name, d.Hex()) || slices.Contains(names, name) })
+	return slices.ContainsFunc(namings, func(s Site) bool { return slices.Equal(s.Converted(e.Cache, d).Names, e.Names) })
+}
+
+// Recorded returns the entry for the conversion of a digest, if the wrapper has written its record. Otherwise the entry has no names.
+func (c Cache) Recorded(d ztoc.Digest) Entry {
+	for _, site := range namings {
+		if e := site.Converted(c, d); e.HasRecord() {
+			return e
+		}
+	}
+	return Entry{}
 }
 
 // linkOf returns the link that says where a URI has last led. All spellings of a name have one link.
