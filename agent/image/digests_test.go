@@ -117,7 +117,7 @@ func TestPlanOfReleaseWithoutDigestList(t *testing.T) {
 			}
 			check(t, reuse.Save(st, name, plan.Encode()))
 			check(t, w.proxy.Down())
-			again := w.open(st)
+			again := w.open(st, cachedAs(im))
 			readFiles(t, again, series.Files(), nil)
 			if again.warmKey() != im.warmKey() {
 				t.Error("the warm file is lost")
