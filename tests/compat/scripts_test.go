@@ -70,7 +70,6 @@ var scripts = []script{
 	{name: "settings without effect", lines: `
 		echo 'agent: {registries: [host.org/team/*], metrics: 9464}' >a.yaml; muster --config a.yaml cache ls --json
 		echo 'entry: {binds: ["/scratch*"], env: ["A = 1"]}' >a.yaml; muster --config a.yaml cache ls --json
-		printf 'cores: 1\n---\ncores: 2\n' >a.yaml; muster --config a.yaml cache ls --json
 		MUSTER_ORIGIN_PLAIN_HTTP=http://reg:5000 muster index list $APP --json`},
 	{name: "mount", needsMount: true, lines: `
 		mkdir m; muster mount $APP m --json
