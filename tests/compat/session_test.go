@@ -141,7 +141,7 @@ func differences(before, now outcome) []string {
 
 // measured matches the paths of JSON values that depend on time, on the version or on how well it works. Only their types
 // must stay.
-var measured = regexp.MustCompile(`(?i)\.(took|\w*seconds|pid|version|tool|fetched|server|origin_bytes|used|created|\w*free|inodes|last_use|alloc|unique|freed|files|text)\b`)
+var measured = regexp.MustCompile(`(?i)\.(took|\w*seconds|pid|version|tool|fetched|server|origin_bytes|used|created|\w*free|inodes|last_use|alloc|unique|freed|files|text|places\[\]\.size)\b`)
 
 // omittedIfEmpty matches the paths of an estimate's values that are left out when they are empty or zero.
 var omittedIfEmpty = regexp.MustCompile(`\.(main_cause|background_egress_bytes)$`)

@@ -123,6 +123,9 @@ func (p Opener) Open(ctx context.Context, l *launch.Launch, name string, o image
 		_ = o.Store.Close()
 		return nil, err
 	}
+	if p.Apptainer == "" { // the wrapper removes its images from this cache
+		p.tagOf(o.Store, ref, o.Platform).KeepWith(img.Resolved.Digest)
+	}
 	return p.own(img, l, o, leave), nil
 }
 
@@ -165,9 +168,6 @@ func (p Opener) open(ctx context.Context, l *launch.Launch, name string, ref ori
 	}
 	if leave != nil && !img.Offline {
 		p.learn(tag, img.Resolved.Digest, began)
-	}
-	if p.Apptainer == "" { // the wrapper removes its images from this cache
-		tag.KeepWith(img.Resolved.Digest)
 	}
 	img.Fallback = s.fallback(img)
 	s.tell(img.Fallback)
