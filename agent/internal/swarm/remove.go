@@ -143,7 +143,7 @@ func (sw *Swarm) endPrefetches(image ztoc.Digest) {
 	}
 }
 
-// forgetEvicted deletes the tags of an image whose data is gone. A slow registry would otherwise make the node fall back on that version.
+// forgetEvicted deletes the tags of an image whose data is gone. A pull policy that prefers the cache would otherwise start that version.
 // It returns the manifest's digest if this node has resolved the name to it, so that other nodes can be notified.
 func (sw *Swarm) forgetEvicted(cached []store.Image, name string) ztoc.Digest {
 	var resolved origin.Image
