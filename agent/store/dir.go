@@ -14,8 +14,8 @@ import (
 
 // DefaultDir returns the default directory of this user's store. For root it is /var/lib/muster. For other users it is
 // $XDG_CACHE_HOME/muster or ~/.cache/muster if that is on a local disk, which is rare on clusters, and otherwise
-// /var/tmp/muster-UID or /tmp/muster-UID. Directories that another user owns are skipped. The directory may not exist
-// yet.
+// /var/tmp/muster-UID or /tmp/muster-UID. Directories that another user owns are skipped, and so is a home directory
+// in which another node has the store open. The directory may not exist yet.
 func DefaultDir() (string, error) {
 	uid := os.Geteuid()
 	if uid == 0 {
@@ -36,6 +36,9 @@ func defaultDir(uid int, cache string, tmps ...string) (string, error) {
 		err := checkLocal(dir)
 		if err == nil {
 			err = checkDir(dir, uid)
+		}
+		if err == nil {
+			err = checkUnclaimed(dir)
 		}
 		if err == nil {
 			return dir, nil

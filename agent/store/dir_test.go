@@ -93,6 +93,18 @@ func TestHosts(t *testing.T) {
 	}
 }
 
+func TestDefaultDirAvoidsAnotherNodesStore(t *testing.T) {
+	cache, tmp := t.TempDir(), t.TempDir()
+	other := openStore(t, cache+"/muster", Options{host: &hostID{Boot: "b1", Machine: "m1", Node: "n1"}})
+	if got := mustDir(t, os.Geteuid(), cache, tmp); filepath.Dir(got) != tmp {
+		t.Errorf("while the other node uses the store: %s", got)
+	}
+	other.Close()
+	if got := mustDir(t, os.Geteuid(), cache, tmp); got != cache+"/muster" {
+		t.Errorf("afterwards: %s", got)
+	}
+}
+
 func TestNetworkRefused(t *testing.T) {
 	dir := t.TempDir() + "/s"
 	nfs := &FS{Type: "nfs4", Network: true, Holes: true, Punch: true}

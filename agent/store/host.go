@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"io/fs"
 	"os"
+	"path/filepath"
 	"strings"
 
 	"golang.org/x/sys/unix"
@@ -41,6 +42,28 @@ func thisHost() (hostID, error) {
 	return id, err
 }
 
+// isOtherNode reports whether a claim exists, and was not made by the node self.
+func (was hostID) isOtherNode(self hostID) bool {
+	hasRebooted := was.Machine == self.Machine && was.Node == self.Node
+	return was.Boot != "" && was.Boot != self.Boot && !hasRebooted
+}
+
+// checkUnclaimed returns ErrHost if another node has the store in dir open, as in a shared home directory that looks local.
+func checkUnclaimed(dir string) error {
+	f, err := os.Open(filepath.Join(dir, "host"))
+	if err != nil {
+		return nil // there is no store yet, or Open reports the error
+	}
+	defer f.Close()
+	var was hostID
+	_ = json.NewDecoder(f).Decode(&was) // see claim
+	self, err := thisHost()
+	if err == nil && was.isOtherNode(self) && tryFlock(f, unix.LOCK_EX) != nil {
+		return fmt.Errorf("%s: %w", dir, ErrHost)
+	}
+	return nil
+}
+
 // claim records this node as the store's owner, or returns ErrHost if another node owns it. Every open store holds a
 // shared flock on the host file. An existing claim is handled as follows:
 //
@@ -69,7 +92,7 @@ func (s *Store) claim() error {
 	}
 	switch {
 	case was == self:
-	case was.Boot == "" || was.Boot == self.Boot || was.Machine == self.Machine && was.Node == self.Node:
+	case !was.isOtherNode(self):
 		err = writeClaim(f, self)
 	case s.fs.Network || tryFlock(f, unix.LOCK_EX) != nil:
 		err = fmt.Errorf("%w: %s (machine %s) has claimed it and this is %s (machine %s): use a separate directory on each node; if %s no longer exists, remove %s",
@@ -78,7 +101,7 @@ func (s *Store) claim() error {
 		err = writeClaim(f, self)
 	}
 	if err == nil {
-		err = ifSupported(tryFlock(f, unix.LOCK_SH))
+		err = ifSupported(waitFlock(f, unix.LOCK_SH)) // checkUnclaimed may hold the lock for an instant
 	}
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
 		f.Close()

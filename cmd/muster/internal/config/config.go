@@ -2,6 +2,7 @@
 package config
 
 import (
+	"errors"
 	"fmt"
 	"log/slog"
 	"os"
@@ -186,6 +187,14 @@ func (c *Config) StoreDir() (string, error) {
 
 // OpenStore opens the cache in StoreDir.
 func (c *Config) OpenStore() (*store.Store, error) {
+	st, err := c.openStore()
+	if errors.Is(err, store.ErrHost) && c.Store.Dir == "" { // another node has just claimed the default, so there is a new one
+		return c.openStore()
+	}
+	return st, err
+}
+
+func (c *Config) openStore() (*store.Store, error) {
 	dir, err := c.StoreDir()
 	if err != nil {
 		return nil, fmt.Errorf("store: %w", err)
