@@ -17,6 +17,7 @@ import (
 
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/runtime"
+	"github.com/muster-hpc/muster/cmd/muster/internal/account"
 	"github.com/muster-hpc/muster/cmd/muster/internal/analyze/preflight/overlayprobe"
 	"github.com/muster-hpc/muster/cmd/muster/internal/cli/units"
 	"github.com/muster-hpc/muster/cmd/muster/internal/config"
@@ -47,6 +48,7 @@ func main() {
 	overlayprobe.Main()
 	// So are the processes of a mount.
 	mountd.Main(buildMount, exitCode)
+	account.RestoreHome()
 	os.Exit(run(os.Args[1:]))
 }
 

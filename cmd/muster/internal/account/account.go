@@ -51,10 +51,20 @@ func findIn(passwd []byte, uid string) (who Account, ok bool) {
 	return Account{GID: NoGroup}, false
 }
 
-// Home returns $HOME or, in a step that Slurm has started with --export=NONE, the user's home directory. It may return "".
+// RestoreHome sets HOME from the user's account if the environment was cleared, as by Nextflow or "srun --export=NONE".
+func RestoreHome() {
+	if os.Getenv("HOME") != "" {
+		return
+	}
+	if info, err := os.Stat(Home()); err == nil && info.IsDir() {
+		_ = os.Setenv("HOME", Home()) // a path has no NUL
+	}
+}
+
+// Home returns $HOME, or else the home directory of the user's account. It may return "".
 func Home() string {
 	// Nodes do not share root's home directory.
-	if home := os.Getenv("HOME"); home != "" || os.Getenv("SLURM_JOB_ID") == "" || os.Geteuid() == 0 {
+	if home := os.Getenv("HOME"); home != "" || os.Geteuid() == 0 {
 		return home
 	}
 	return ownHome()

@@ -10,14 +10,15 @@ import (
 	"testing"
 )
 
-func TestStepWithoutEnvironmentFindsItsHome(t *testing.T) {
+func TestClearedEnvironmentGetsItsHome(t *testing.T) {
 	if os.Getenv("PRINT_HOME") != "" {
-		fmt.Printf("[%s]\n", Home())
+		RestoreHome()
+		fmt.Printf("[%s]\n", os.Getenv("HOME"))
 		return
 	}
 	uid := os.Geteuid()
 	cmd := exec.Command("/proc/self/exe", "-test.run=^"+t.Name()+"$")
-	cmd.Dir, cmd.Env = "/", []string{"PRINT_HOME=1", "SLURM_JOB_ID=7"}
+	cmd.Dir, cmd.Env = "/", []string{"PRINT_HOME=1"}
 	if uid == 0 {
 		uid = 1
 		cmd.SysProcAttr = &syscall.SysProcAttr{Credential: &syscall.Credential{Uid: 1, Gid: 1}}

@@ -27,6 +27,7 @@ import (
 	"golang.org/x/term"
 
 	"github.com/muster-hpc/muster/agent/runtime"
+	"github.com/muster-hpc/muster/cmd/muster/internal/account"
 	"github.com/muster-hpc/muster/cmd/muster/internal/config"
 	"github.com/muster-hpc/muster/cmd/muster/internal/container/apptainer"
 	"github.com/muster-hpc/muster/cmd/muster/internal/container/apptainer/cmdline"
@@ -65,6 +66,7 @@ type call struct {
 // Main does not return if this process was started as apptainer or singularity.
 func Main(version string) {
 	if cmdline.IsProgram(os.Args[0]) {
+		account.RestoreHome()
 		os.Exit(wrap(os.Args[0], os.Args[1:], version))
 	}
 }

@@ -10,7 +10,6 @@ import (
 	"path/filepath"
 	"syscall"
 
-	"github.com/muster-hpc/muster/cmd/muster/internal/account"
 	"github.com/muster-hpc/muster/internal/hostpath"
 )
 
@@ -20,10 +19,6 @@ const secretSize = 32
 // home directory.
 func Secret() ([]byte, error) {
 	dir, err := os.UserConfigDir()
-	home := account.Home()
-	if err != nil && home != "" && os.Getenv("XDG_CONFIG_HOME") == "" {
-		dir, err = filepath.Join(home, ".config"), nil
-	}
 	if err != nil {
 		return nil, err
 	}
