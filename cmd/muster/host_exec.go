@@ -44,7 +44,7 @@ Without root it runs in a user namespace, where setuid programs gain no privileg
 			if err := cmd.Context().Err(); err != nil {
 				return err
 			}
-			return execCommand(args)
+			return execCommand(args, append(jobenv.Original(), shared.Env(os.Environ())...))
 		},
 	}
 	c.Flags().SetInterspersed(false)
@@ -53,13 +53,13 @@ Without root it runs in a user namespace, where setuid programs gain no privileg
 }
 
 // execCommand replaces this process as a shell's exec does.
-func execCommand(args []string) error {
+func execCommand(args, env []string) error {
 	path, err := exec.LookPath(args[0])
 	if err == nil || errors.Is(err, exec.ErrDot) {
-		err = runtime.Exec(path, args, jobenv.Original())
+		err = runtime.Exec(path, args, env)
 	}
 	if errors.Is(err, unix.ENOEXEC) { // a script without #!
-		err = runtime.Exec("/bin/sh", append([]string{"sh", path}, args[1:]...), jobenv.Original())
+		err = runtime.Exec("/bin/sh", append([]string{"sh", path}, args[1:]...), env)
 	}
 	if errors.Is(err, exec.ErrNotFound) || errors.Is(err, fs.ErrNotExist) {
 		return &coded{exitNoCommand, err}

@@ -37,6 +37,15 @@ func TestRunNamesTheLimitOnOpenFiles(t *testing.T) {
 		"limit of 512 open files", "limit of 512 open files")
 }
 
+func TestPipDoesNotFallBackFromASharedEnvironment(t *testing.T) {
+	newApptainerUser(t).expectShared(`
+		show='echo ${PIP_USER-unset}'; export APPTAINER_CACHEDIR=/proc/none APPTAINER_TMPDIR=/proc/none
+		$MUSTER host-exec sh -c "$show"; $MUSTER run --entrypoint sh $IMAGE -c "$show"
+		eval "$($MUSTER activate)"; singularity -q exec $IMAGE sh -c "$show"
+		PIP_USER=1 $MUSTER host-exec sh -c "$show"; $MUSTER host-exec --shared-dirs cache=$S/model sh -c "$show"`,
+		"0", "0", "0", "1", "unset")
+}
+
 func TestSharedDirsOfRun(t *testing.T) {
 	u := newApptainerUser(t)
 	const run = `run() { $MUSTER run --entrypoint sh "${@:2}" $IMAGE -c "$look" - $1; }` + "\n"

@@ -31,6 +31,7 @@ func (c *call) withSharedDirs(ctx context.Context, args []string) []string {
 		return args
 	}
 	shared := container.ParseShared(nil, os.Stderr)
+	c.env = append(c.env, shared.Env(c.env)...)
 	siteErr := c.readSite(ctx)
 	// The error is ignored because ctx is never cancelled.
 	_ = shared.Enter(ctx, func([]shareddirs.Dir) error { return cmp.Or(parseErr, siteErr, c.checkViewable()) })

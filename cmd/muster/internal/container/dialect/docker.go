@@ -102,6 +102,7 @@ func Docker(r Run, image origin.Config) runtime.Spec {
 	if term := runtime.Getenv(r.Environ, "TERM"); r.Terminal && term != "" {
 		env = append(env, "TERM="+term)
 	}
+	env = append(env, r.Shared.Env(slices.Concat(r.Environ, env))...)
 	env = append(without(env, r.Unset...), r.Env...)
 	if app := selectedApp(r); app != "" && IsApptainer(image) {
 		env = append(env, "APPTAINER_APPNAME="+app, "SINGULARITY_APPNAME="+app)

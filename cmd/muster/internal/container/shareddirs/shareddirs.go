@@ -230,6 +230,16 @@ func resolve(name string) (d Dir, err error) {
 // String returns a value of Variable that means the same in any working directory.
 func (l List) String() string { return strings.Join(l.names, ":") }
 
+// Env returns the variables to add to environ for a program that sees the directories. pip installs to ~/.local if its environment
+// is read-only, and that package would then shadow those of all the user's environments.
+func (l List) Env(environ []string) []string {
+	_, isSet := runtime.LookupEnv(environ, "PIP_USER")
+	if isSet || !slices.ContainsFunc(l.Dirs, func(d Dir) bool { return !d.Cache }) {
+		return nil
+	}
+	return []string{"PIP_USER=0"}
+}
+
 // Unserved returns the directories to mount on, sorted by their real paths. It omits those inside another, those in memory, and those that
 // muster already serves to this process, as in a nested command.
 func (l List) Unserved() (dirs []Dir) {

@@ -21,6 +21,7 @@ func (r *Hooks) sharedDirs(s *step) shareddirs.List {
 	}
 	l := shareddirs.Parse([]string{value}, s.Dir, s.Getenv("HOME"))
 	s.Env = append(s.Env, shareddirs.Variable+"="+l.String())
+	s.Env = append(s.Env, l.Env(s.Environ)...)
 	l.Dirs = slices.DeleteFunc(l.Dirs, func(d shareddirs.Dir) bool {
 		private := s.privateDir(d.Real)
 		if private != "" { // the agent would read the node's directory of that name
