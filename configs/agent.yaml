@@ -61,7 +61,7 @@ index:
 cores: 0
 
 run:
-  # Container runtime: runc, crun, bwrap, ch-run, apptainer or builtin. Empty: the default; see 'muster run --help'.
+  # Has no effect: muster starts the command itself. Accepts runc, crun, bwrap, ch-run, apptainer and builtin.
   runtime: ""
   # Memory limit of the container's writable layer. 0: half of the memory; before Linux 6.6, a local disk in its place.
   writable-size: 0

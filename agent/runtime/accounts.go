@@ -53,7 +53,10 @@ func hostEntry(ctx context.Context, file string, id int) []string {
 	if f := findID(db, id); f != nil {
 		return f
 	}
-	getent, err := lookPath("getent")
+	getent, err := exec.LookPath("getent")
+	if err != nil { // a workflow engine may have cleared PATH
+		getent, err = exec.LookPath(jobenv.Program("getent"))
+	}
 	if err != nil {
 		return nil
 	}

@@ -14,6 +14,27 @@ import (
 	"github.com/muster-hpc/muster/internal/hostpath"
 )
 
+// ociVersion is the version of the runtime specification that bundles declare. They use nothing newer.
+const ociVersion = "1.0.2"
+
+func ociBind(source, target string, options ...string) specs.Mount {
+	return specs.Mount{Destination: target, Type: "bind", Source: source, Options: append([]string{"rbind"}, options...)}
+}
+
+func mapToRoot(id int) []specs.LinuxIDMapping {
+	return []specs.LinuxIDMapping{{HostID: uint32(id), Size: 1}}
+}
+
+// writeBundle writes config.json for device hooks, and returns its directory.
+func (s *stage) writeBundle(spec specs.Spec) (string, error) {
+	b, err := json.Marshal(spec)
+	if err != nil {
+		return "", err
+	}
+	dir := filepath.Join(s.dir, "bundle")
+	return dir, os.WriteFile(filepath.Join(dir, "config.json"), b, 0o600)
+}
+
 // Bundle is the config.json of an OCI bundle whose root is a mounted tree, read-only, for a runtime that others start as the user (runc
 // without root). Programs begin in home, and see themselves as root, who is the user. Nothing can be made in the tree: of home and binds,
 // directories that the host has, those are there for which the tree has one too, or an empty one somewhere above.

@@ -44,6 +44,19 @@ func (d *descriptors) add(f *os.File) int {
 	return firstExtra + len(*d) - 1
 }
 
+// releaseCallerFiles is for a process that outlives the front. The reader of a pipe, for one, must not wait for it.
+func releaseCallerFiles() {
+	closeFiles(inherited())
+	null, err := os.OpenFile(os.DevNull, os.O_RDWR, 0)
+	if err != nil {
+		return
+	}
+	defer null.Close()
+	for fd := range firstExtra {
+		_ = unix.Dup3(int(null.Fd()), fd, 0)
+	}
+}
+
 // blameFileLimit explains why a child could not be started. Passing descriptors to it takes free numbers above the highest
 // inherited one, and dup3(2) reports a number beyond the limit as EBADF.
 func blameFileLimit(err error) error {

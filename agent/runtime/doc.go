@@ -5,38 +5,31 @@
 //
 // # Running a command
 //
-// Two processes of the same program talk over a socket pair: the front, which called Start, and the stage.
+// Three processes of the same program talk over socket pairs: the front, which called Start, the stage and an image server.
 //
-//  1. The front starts the stage in new mount and PID namespaces. An ordinary user also gets a user namespace that maps
-//     only their own IDs.
-//  2. The stage mounts /proc, a private tmpfs and the FUSE file system, and sends the FUSE descriptor to the front.
-//     Start returns, and the front serves the descriptor from then on.
+//  1. The front starts the stage in a new mount namespace. An ordinary user also gets a user namespace that maps only their
+//     own IDs, and Options.PrivatePIDs adds a PID namespace.
+//  2. The stage mounts a private tmpfs and the FUSE file system, and sends the FUSE descriptor to the front, which hands it to
+//     the Server.
 //  3. RunSpec sends the Spec. The stage assembles the root file system: an overlay that writes to the tmpfs, /dev, /proc,
 //     /sys, resolv.conf, hosts and the bind mounts, with every target resolved inside the new root. It runs the device
-//     hooks, looks up the user and the program, and starts the chosen runtime.
-//  4. The stage forwards signals, reaps children and reports the exit code. When it exits, the kernel removes every
-//     process and mount in its namespaces. It also exits when the front dies. After a request to terminate, it first waits
-//     for the command's children (commandgroup.go).
+//     hooks, looks up the user and the program, and starts the command as its child (launch.go).
+//  4. The stage reports the command's exit code, and the front exits. If the command has left processes, the stage and the server
+//     close the caller's descriptors and stay until the last one has exited. The kernel then removes the mounts.
+//  5. If the front dies before the command has exited, the stage kills all its descendants.
 //
 // Before Linux 6.6, an ordinary user's overlay writes to a temporary directory on disk instead: see scratch.
 //
 // The only other files created outside the tmpfs are records in /run of the standard streams' original permissions (streams.go). The
-// host sees no mount. The command stays in the caller's cgroup, where the scheduler's limits apply. runc and crun see the cgroup file
-// systems read-only, so that they create no cgroup.
+// host sees no mount. The command stays in the caller's cgroup, where the scheduler's limits apply.
 //
 // # Job control
 //
-// The shell knows only the front. The command shares the front's session and terminal, but has its own process group: in
-// the front's, kill(0) would reach out of the PID namespace, and a shell in the container could not name its group.
-// A job (jobcontrol.go) makes the two groups act as one:
+// The front, the stage and the command are in the caller's process group, so the kernel stops, continues and interrupts them together.
+// A signal for the front alone is forwarded (relay.go). The server leaves the session once it has opened the image.
 //
-//  1. While the shell has the job in the foreground, the front gives the terminal to the group that needs it. The kernel
-//     signals a group that uses the terminal without having it. A change of the modes is announced first (modechanges.go).
-//  2. Keyboard signals reach one group, and the front repeats them for the other. A groupWatcher reports those of the command's.
-//  3. When the command has stopped, the front stops. When the front is continued, it continues the command.
-//
-// A command that runs as another user, or under runc or crun, is in a session of its own. If it is interactive, it gets a
-// second terminal (terminal.go).
+// A command that runs as another user must not have the caller's terminal. It gets a session of its own and, if it is interactive, a
+// second terminal (terminal.go). The front then forwards every signal, and stops when the command has.
 //
 // # Ranks
 //
@@ -46,9 +39,8 @@
 //     without delay and without taking the mount from the others.
 //  2. The server mounts the image once (StartShared). All servers of one launch use the same user namespace.
 //  3. Each rank receives that namespace and a clone of the mount, and starts its own stage there (Lease.Start), in the
-//     host's PID namespace. The command descends from its rank, so it keeps the rank's CPU binding, cgroup and open
-//     files. The stage is a subreaper and kills what the command leaves running.
-//  4. The server exits when the last rank disconnects.
+//     host's PID namespace. The command descends from its rank, so it keeps the rank's CPU binding, cgroup and open files.
+//  4. The server exits when the last rank has disconnected, and the processes that the ranks have left have exited.
 //
 // # Views
 //
@@ -60,12 +52,10 @@
 //
 // Hold assembles a root file system from an existing mount, for a scheduler's plug-in to enter.
 //
-// # Runtimes
+// # Privileges
 //
-// Every runtime gets the same root file system, and starts this program in it as a helper (exec.go). The helper connects the
-// standard streams (streams.go), changes to the command's user and executes the command unchanged.
-// Root has Docker's default capabilities except CAP_MKNOD. An ordinary user has none and cannot gain any, except
-// inside the user namespace of HoldOptions.RemapRoot.
+// Root has Docker's default capabilities except CAP_MKNOD, and Docker's masked and read-only kernel files. An ordinary user has
+// no capabilities and cannot gain any, except inside the user namespace of HoldOptions.RemapRoot.
 //
 // The namespaces keep the host clean. They do not contain a hostile program that root has started.
 package runtime

@@ -4,10 +4,10 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"io"
 	"os"
 	"os/signal"
 	"path/filepath"
+	"runtime"
 	"strings"
 	"sync/atomic"
 	"syscall"
@@ -30,22 +30,16 @@ func Inside(mount Mount) {
 // These helper processes need only this package. Initializing the rest of the program would take longer than their work.
 func init() {
 	switch {
+	case os.Args[0] == insideName:
+		runtime.LockOSThread() // the death signal belongs to the main thread
 	case os.Args[0] == holdName:
 		stageMain((*stage).serveHold)
-	case len(os.Args) == 2 && os.Args[0] == guardName:
-		guardMain()
-		os.Exit(0)
 	case os.Args[0] == probeName:
 		if err := probeMain(); err != nil {
 			fmt.Fprintln(os.Stderr, "muster:", err)
 			os.Exit(1)
 		}
 		os.Exit(0)
-	case len(os.Args) == 3 && os.Args[1] == execFlag:
-		if err := execMain(); err != nil {
-			fmt.Fprintln(os.Stderr, "muster:", err)
-		}
-		os.Exit(1)
 	}
 }
 
@@ -53,19 +47,22 @@ func init() {
 type role int
 
 const (
-	standalone role = iota // mounts the image and runs a command, as process 1 of a PID namespace
+	standalone role = iota // mounts the image and runs a command
 	mountOnly              // mounts the image for the ranks on a node
-	rank                   // runs a command on that mount, in the host's PID namespace
+	rank                   // runs a command on that mount
 	holder                 // keeps a root for a scheduler's tasks to enter
 	viewer                 // mounts the image among the host's files, for other programs to join
 )
+
+func (r role) runsCommand() bool { return r == standalone || r == rank }
 
 // setup is the first message to a stage.
 type setup struct {
 	Options Options
 	Role    role
 	Caller  account
-	Front   hostPID
+	HasTTY  bool   // the caller has a controlling terminal
+	Nohup   bool   // the caller ignores SIGHUP
 	Dir     string // the mount point of a viewer's image; empty if it has none
 	Link    string // the path at which a viewer creates a symbolic link to Dir; may be empty
 }
@@ -79,13 +76,13 @@ type stage struct {
 	user     bool // in a user namespace
 	uid, gid int
 	caller   account
-	front    hostPID
+	hasTTY   bool
+	nohup    bool
 
-	dir    string     // the private tmpfs
-	tree   string     // the image, in dir
-	root   string     // the container's root file system, in dir
-	hidden *os.File   // the directory of the host that dir covers
-	self   []*os.File // see openSelf
+	dir    string   // the private tmpfs
+	tree   string   // the image, in dir
+	root   string   // the container's root file system, in dir
+	hidden *os.File // the directory of the host that dir covers
 
 	sources   map[string]*os.File // of bind mounts, by path; optional ones may be missing
 	noOverlay bool                // the root is the image's own mount
@@ -94,9 +91,9 @@ type stage struct {
 	upper     string              // the overlay's upper directory
 	limit     Limit
 
-	callerStreams []*os.File // the standard streams that the command inherits, by descriptor; nil for its own terminal
-	streams       streamAccess
-	watcher       *groupWatcher // nil if the command stays in the stage's group, or leads its own
+	streams  streamAccess
+	relay    relay
+	outlives atomic.Bool // the command has exited, so the front may too
 
 	// See hiddenSoftware. A job step has none of these.
 	jobDirs  []string
@@ -135,7 +132,8 @@ func (s *stage) serve(mount Mount) error {
 	if err != nil || m.Setup == nil {
 		return fmt.Errorf("no setup from the parent process: %v", err)
 	}
-	s.o, s.role, s.caller, s.front = m.Setup.Options, m.Setup.Role, m.Setup.Caller, m.Setup.Front
+	s.o, s.role, s.caller = m.Setup.Options, m.Setup.Role, m.Setup.Caller
+	s.hasTTY, s.nohup = m.Setup.HasTTY, m.Setup.Nohup
 	if s.role == viewer {
 		return s.serveView(mount, m.Setup.Dir, m.Setup.Link)
 	}
@@ -172,21 +170,19 @@ func (s *stage) runCommand() error {
 	if m.Spec == nil {
 		return errors.New("no command from the parent process")
 	}
-	// From here on files of the image are read, and they may never come.
-	var target atomic.Pointer[commandGroup]
-	go s.passSignals(&target)
+	// From here on files of the image are read, and they may never come. followFront replaces the death signal.
+	_ = unix.Prctl(unix.PR_SET_PDEATHSIG, 0, 0, 0, 0)
+	go s.followFront()
 	s.spec, s.jobDirs, s.command = m.Spec.Root, m.JobDirs, m.Spec.Command
 	if m.Spec.JobDirs.NodeTmp {
 		s.spec.Binds = append(s.nodeTmpBinds(s.command.Dir), s.spec.Binds...)
 	}
 	if s.spec.RemapRoot {
-		s.o.Runtime = builtin.name // see spawn
 		s.spec.Binds, s.jobDirs = withoutHostAccounts(s.spec.Binds), append(s.jobDirs, "/root")
 	}
 	if err := s.openSources(s.spec.Binds); err != nil {
 		return err
 	}
-	defer s.software.release()
 	s.openScratch(m.Scratch)
 	p, err := s.resolve(m.Spec.Command)
 	if err != nil {
@@ -196,26 +192,10 @@ func (s *stage) runCommand() error {
 	if s.limit != NoLimit && wantsNote {
 		fmt.Fprintln(os.Stderr, "muster: note:", s.limit)
 	}
-	if s.role == standalone {
-		usePIDRange(s.front)
-	}
-	if err := s.setUpTerminal(&p); err != nil {
-		return err
-	}
-	s.streams.grant(p, s.callerStreams)
-	layer := snapshotLayer(s.upper, p.Dir)
-	defer layer.close()
-	r, err := s.launch(p)
+	status, err := s.execute(p)
 	if err != nil {
 		return err
 	}
-	group := newCommandGroup(r.pid, p.JobControl)
-	target.Store(group)
-	status, err := s.awaitCommand(p, r, group)
-	if err != nil {
-		return err
-	}
-	group.finish(unix.Signal(status.Signal))
 	// If the command has failed, report its exit code even if the permissions of its standard streams cannot be restored.
 	err = s.streams.revoke()
 	if err != nil && status.Code == 0 {
@@ -224,73 +204,79 @@ func (s *stage) runCommand() error {
 	if err != nil {
 		fmt.Fprintln(os.Stderr, "muster:", err)
 	}
-	s.software.release() // the front may end this process once it has the status
-	return s.wire.send(message{Exited: &status, Discarded: layer.describeChanges(p.Env)})
+	if !reapChildren() {
+		s.software.release() // the caller may look at its directories once it has the status
+		return s.wire.send(message{Exited: &status})
+	}
+	s.outlives.Store(true)
+	releaseCallerFiles()
+	_ = s.wire.send(message{Exited: &status, Remain: true})
+	awaitOrphans()
+	removeScratch(m.file(0), m.Scratch)
+	return nil
 }
 
-// awaitCommand tells the front that the command has started, and waits for its end.
-func (s *stage) awaitCommand(p process, r running, group *commandGroup) (status exited, err error) {
-	announce := func(files ...*os.File) error {
-		defer r.drop()
-		return s.wire.send(message{Started: &started{r.pid, r.terminal != nil}}, append([]*os.File{r.terminal}, files...)...)
+// execute starts p, tells the front, and waits for p's end.
+func (s *stage) execute(p process) (exited, error) {
+	streams, master, err := s.setUpTerminal(&p)
+	if err != nil {
+		return exited{}, err
 	}
-	var reports *os.File
-	if s.watcher != nil {
-		defer func() { group.noteWatched(s.watcher.stop()) }()
-		if p.SharesTerminal {
-			reports = s.watcher.reports
-		} else { // the signals of a second terminal do not concern the caller
-			go func() { _, _ = io.Copy(io.Discard, s.watcher.reports) }()
-		}
+	s.streams.grant(p, streams)
+	s.relay.watch()
+	pid, err := s.launch(p, streams)
+	if err != nil {
+		return exited{}, err
 	}
-	if p.JobControl { // the command must not run before the front has given it the terminal
-		err = announce(r.helper, reports)
-	}
-	if err == nil {
-		err = awaitExec(r.helper)
-	}
-	if err == nil && !p.JobControl {
-		err = announce()
+	s.relay.setCommand(pid, p.OwnSession)
+	defer s.relay.setCommand(0, false)
+	err = s.wire.send(message{Started: &started{p.OwnSession}}, master)
+	if p.OwnTerminal {
+		closeFiles([]*os.File{master, streams[unix.Stdin]})
 	}
 	if err != nil {
-		return status, err
+		return exited{}, err
 	}
-	return reap(r)
+	return s.reap(pid, p)
 }
 
-// passSignals sends what the front asks for to target, and ends the process, and with it the namespaces,
-// when the front closes the socket. The front has signals for it from Started on.
-func (s *stage) passSignals(target *atomic.Pointer[commandGroup]) {
+// followFront passes on the front's signals. If the front gives up or is killed before the command has exited, the container ends.
+func (s *stage) followFront() {
 	for {
 		m, err := s.wire.receive()
-		if err != nil {
+		switch {
+		case err == nil:
+			s.relay.forward(unix.Signal(m.Signal))
+		case s.outlives.Load():
+			return
+		default:
 			s.exit(1)
 		}
-		switch group := target.Load(); {
-		case group == nil:
-		case m.LeaveSession:
-			s.leaveSession(group.id)
-		case m.Signal > 0:
-			group.forward(unix.Signal(m.Signal))
-		}
+	}
+}
+
+// removeScratch removes the scratch directory of a front that has exited. dir is that directory, or nil.
+func removeScratch(dir *os.File, path string) {
+	if dir == nil {
+		return
+	}
+	if parent, err := openPath(int(dir.Fd()), "..", 0); err == nil {
+		defer parent.Close()
+		_ = RemoveLayer(filepath.Join(proc(parent), filepath.Base(path))) // the next sweep tries again
 	}
 }
 
 // prepare takes the stage's mounts away from the host's, and makes the private tmpfs.
-func (s *stage) prepare() (err error) {
-	if s.self, err = openSelf(); err != nil {
-		return err
-	}
+func (s *stage) prepare() error {
 	if err := s.separate(); err != nil {
 		return err
 	}
-	if s.role != standalone {
+	if !s.o.PrivatePIDs {
 		return errors.Join(unix.Prctl(unix.PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0), s.private())
 	}
-	// Runtimes look up their children in /proc, so it must show this PID namespace. In a user namespace
-	// beneath a container the kernel may refuse; then only runtimes that do not care will work.
-	if err := mountFS("proc", "/proc", "proc", unix.MS_NOSUID|unix.MS_NODEV|unix.MS_NOEXEC, ""); err != nil && !s.user {
-		return fmt.Errorf("mounting /proc: %w", err)
+	// Device hooks and nested user namespaces look up processes in /proc, so it must show this PID namespace.
+	if err := mountFS("proc", "/proc", "proc", unix.MS_NOSUID|unix.MS_NODEV|unix.MS_NOEXEC, ""); err != nil {
+		return fmt.Errorf("mounting /proc for a PID namespace, which fails where parts of the node's /proc are covered or read-only: %w", err)
 	}
 	return s.private()
 }
@@ -357,7 +343,7 @@ func (s *stage) private() error {
 	if err := mountFS("muster-run", s.dir, "tmpfs", unix.MS_NODEV, options); err != nil {
 		return fmt.Errorf("mounting a tmpfs: %w", err)
 	}
-	for _, d := range []string{"tree", "root", "bare", "bundle", "state"} {
+	for _, d := range []string{"tree", "root", "bundle"} {
 		if err := os.Mkdir(filepath.Join(s.dir, d), 0o755); err != nil {
 			return err
 		}
@@ -366,7 +352,7 @@ func (s *stage) private() error {
 	return nil
 }
 
-// reveal makes paths of the host that the private tmpfs covers visible again, for runtimes and hooks installed there.
+// reveal makes paths of the host that the private tmpfs covers visible again, for hooks installed there.
 // Whatever cannot be revealed is reported as missing when it is used.
 func (s *stage) reveal(paths ...string) {
 	for _, path := range paths {

@@ -42,15 +42,10 @@ func namespaceError(err error) error {
 }
 
 // forkStage starts a stage in new namespaces.
-func forkStage(r role, newSession bool, socket *os.File) (*os.Process, error) {
-	// In a session of its own, the stage gets signals only from the front, so each arrives once. With job control,
-	// setUpTerminal chooses the session later.
-	attr := &syscall.SysProcAttr{Cloneflags: syscall.CLONE_NEWNS, Setsid: newSession}
-	if r == standalone {
+func forkStage(first setup, socket *os.File) (*os.Process, error) {
+	attr := &syscall.SysProcAttr{Cloneflags: syscall.CLONE_NEWNS, Setsid: !first.Role.runsCommand(), Pdeathsig: syscall.SIGKILL}
+	if first.Options.PrivatePIDs {
 		attr.Cloneflags |= syscall.CLONE_NEWPID
-	}
-	if r != rank { // which has to kill its descendants before it exits
-		attr.Pdeathsig = syscall.SIGKILL
 	}
 	if os.Geteuid() != 0 {
 		withUserNamespace(attr, os.Geteuid(), os.Getegid())

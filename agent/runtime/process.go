@@ -19,16 +19,12 @@ type process struct {
 	UID, GID     int
 	Umask        int
 	Groups       []int
-	Unprivileged bool        // started by an ordinary user
-	RemapRoot    bool        // who appears as root
-	NewKeyring   bool        // the command does not get the caller's session keyring
-	Private      []int       // descriptors that the command must not inherit
-	Streams      map[int]int // for each standard stream that is the caller's, the descriptor that has it
+	Unprivileged bool // started by an ordinary user
+	RemapRoot    bool // who appears as root
 
-	OwnTerminal    bool // the runtime connects the standard streams to a new terminal
-	SharesTerminal bool // the command stays in the caller's session
-	ProcessGroup   int  // to join; under job control, 0 is a new one
-	JobControl     bool // the helper waits for the front's job before it executes the command
+	SharesTerminal bool // the command has the caller's controlling terminal
+	OwnSession     bool // the command is kept from that terminal, and leads a process group
+	OwnTerminal    bool // that session has a second terminal
 }
 
 // DefaultPath is docker's, for images that say none.

@@ -21,6 +21,7 @@ type Lease struct {
 
 	server       *wire
 	tree, userNS *os.File // root has no user namespace
+	session      *Session // of Start
 }
 
 // Attach connects to the image server with the given name and waits until it has mounted the image. If there is none,
@@ -31,16 +32,13 @@ func Attach(ctx context.Context, name string, args []string) (*Lease, error) {
 	if listener != nil {
 		w, m, err = startServer(ctx, at, listener, args)
 	}
-	if disconnected(err) {
-		err = errServerExited
-	}
 	if err != nil {
-		return nil, err
+		return nil, serverError(err)
 	}
 	return &Lease{Info: m.Info, server: w, tree: m.file(0), userNS: m.file(1)}, nil
 }
 
-var errServerExited = errors.New("the process that serves the image to the ranks on this node exited unexpectedly")
+var errServerExited = errors.New("the process that serves the image exited unexpectedly")
 
 func startServer(ctx context.Context, at rendezvous, listener *os.File, args []string) (w *wire, m message, err error) {
 	// Launchers wait until a rank's descriptors are closed. The server may outlive this rank, so it gets none of them.
@@ -75,16 +73,23 @@ func startServer(ctx context.Context, at rendezvous, listener *os.File, args []s
 
 // Start is like the function Start, but uses the shared mount. The session has no Device.
 func (l *Lease) Start(ctx context.Context, o Options) (*Session, error) {
-	return start(ctx, setup{Options: o, Role: rank}, l.userNS, l.tree)
+	s, err := start(ctx, setup{Options: o, Role: rank}, l.userNS, l.tree)
+	l.session = s
+	return s, err
 }
 
-// Release ends the lease and returns the server's current Info. The last rank waits until the server has exited.
+// Release ends the lease and returns the server's current Info. The last rank waits until the server has exited. If the
+// command has left processes, the lease lasts until they have exited.
 func (l *Lease) Release() ([]byte, error) {
 	defer l.server.Close()
 	closeFiles([]*os.File{l.tree, l.userNS})
 	ctx, cancel := context.WithTimeout(context.Background(), replyTimeout)
 	defer cancel()
-	m, err := l.server.call(ctx, message{})
+	var request message
+	if l.session != nil && l.session.remain {
+		request = message{Remain: true, Follow: l.session.pid}
+	}
+	m, err := l.server.call(ctx, request)
 	if disconnected(err) {
 		return nil, errServerExited
 	}
@@ -204,11 +209,20 @@ func (r *Ranks) add(w *wire) {
 	r.greetLocked(w)
 	go func() {
 		m, _ := w.receive() // Release, Exec, or the rank's death
-		if m.Follow {
-			awaitExit(int(w.peer().Pid))
+		if m.Remain {
+			r.sendInfo(w)
+		}
+		if m.Follow != 0 {
+			awaitExit(m.Follow)
 		}
 		r.remove(w)
 	}()
+}
+
+func (r *Ranks) sendInfo(w *wire) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	_ = w.send(message{Info: r.info()})
 }
 
 func (r *Ranks) remove(w *wire) {

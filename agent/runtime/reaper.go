@@ -6,17 +6,15 @@ import (
 	"fmt"
 	"os"
 	"strconv"
-	"syscall"
 	"time"
 
 	"golang.org/x/sys/unix"
 )
 
-// exit ends the stage and all its descendants. In a PID namespace the kernel does that. The stage of a rank has none,
-// but is a subreaper: it inherits the children of every process that it kills.
+// exit ends the stage and all its descendants. In a PID namespace the kernel does that. Otherwise the stage is a subreaper: it
+// inherits the children of every process that it kills.
 func (s *stage) exit(code int) {
-	if s.role == rank {
-		syscall.ForkLock.Lock() // another goroutine may be about to start the command
+	if s.role.runsCommand() && !s.o.PrivatePIDs {
 		for deadline := time.Now().Add(closeWait); reapChildren() && time.Now().Before(deadline); {
 			killChildren()
 			time.Sleep(time.Millisecond)
@@ -53,24 +51,32 @@ func killChildren() {
 	}
 }
 
-// reap waits for children, its own and orphans, until the command has ended.
-func reap(r running) (exited, error) {
+// reap waits for children, its own and orphans, until the command has ended. If the command is in a session of its own, the front
+// learns when it stops.
+func (s *stage) reap(command int, p process) (exited, error) {
 	for {
 		var ws unix.WaitStatus
-		got, err := unix.Wait4(-1, &ws, 0, nil)
+		got, err := unix.Wait4(-1, &ws, unix.WUNTRACED, nil)
 		switch {
 		case errors.Is(err, unix.EINTR):
 		case err != nil:
 			return exited{}, os.NewSyscallError("wait", err)
-		case got != r.ends:
-		case ws.Signaled() && r.ends != r.pid && unix.Kill(r.pid, 0) == nil:
-			// The runtime above the command was killed (Ctrl-C reaches both); the command, which may
-			// keep running, is a child of this process now.
-			r.ends = r.pid
+		case got != command:
+		case ws.Stopped() && p.OwnSession:
+			_ = s.wire.send(message{Stopped: true})
 		case ws.Signaled():
 			return exited{128 + int(ws.Signal()), int(ws.Signal())}, nil
 		case ws.Exited():
 			return exited{Code: ws.ExitStatus()}, nil
+		}
+	}
+}
+
+// awaitOrphans waits for the processes that the command has left.
+func awaitOrphans() {
+	for {
+		if _, err := unix.Wait4(-1, nil, unix.WALL, nil); errors.Is(err, unix.ECHILD) {
+			return
 		}
 	}
 }

@@ -20,7 +20,7 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// The tests start this binary again: as stage and as builtin runtime through Inside, and as a front
+// The tests start this binary again: as stage through Inside, and as a front
 // through frontEnv, so that each run has its own standard output and can be killed.
 const frontEnv = "MUSTER_TEST_FRONT"
 
@@ -37,6 +37,9 @@ func TestMain(m *testing.M) {
 	Inside(testMount)
 	if os.Getenv(frontEnv) != "" {
 		os.Exit(testFront(os.Args[1:]))
+	}
+	if underNohup { // which the fronts must not inherit
+		signal.Notify(make(chan os.Signal, 1), unix.SIGHUP)
 	}
 	flag.Parse()
 	if testing.Short() { // testTree needs ldd and the host's programs
@@ -100,9 +103,9 @@ func testTree() (string, error) {
 		os.Chmod(filepath.Join(dir, "usr/share/doc"), 0o755))
 }
 
-// testFront is a small muster run: RUNTIME USER DIR FLAGS BINDS ENV -- CMD…
+// testFront is a small muster run: PIDS USER DIR FLAGS BINDS ENV -- CMD…
 func testFront(args []string) int {
-	o := Options{Runtime: args[0], Terminal: strings.Contains(args[3], "t"), WritableSize: 16 << 20}
+	o := Options{PrivatePIDs: args[0] == "private", Terminal: strings.Contains(args[3], "t"), WritableSize: 16 << 20}
 	for _, b := range strings.Fields(args[4]) {
 		bind, err := ParseBind(b)
 		if err != nil {
@@ -139,8 +142,8 @@ func testFront(args []string) int {
 }
 
 type trial struct {
-	runtime, user, dir, flags, binds, env string
-	as                                    uint32 // who runs it; 0 is root
+	pids, user, dir, flags, binds, env string
+	as                                 uint32 // who runs it; 0 is root
 }
 
 func (r trial) command(t *testing.T, args ...string) *exec.Cmd {
@@ -151,7 +154,7 @@ func (r trial) command(t *testing.T, args ...string) *exec.Cmd {
 	if os.Getuid() != 0 {
 		t.Fatal("these tests run as root: they make containers, and give up privileges where a test is about users")
 	}
-	cmd := exec.Command("/proc/self/exe", append([]string{r.runtime, r.user, r.dir, r.flags, r.binds, r.env, "--"}, args...)...)
+	cmd := exec.Command("/proc/self/exe", append([]string{r.pids, r.user, r.dir, r.flags, r.binds, r.env, "--"}, args...)...)
 	cmd.Dir = tree
 	cmd.Env = append(os.Environ(), frontEnv+"=1")
 	if r.as != 0 {
@@ -216,31 +219,15 @@ func (r trial) run(t *testing.T, args ...string) (string, string, int) {
 // visitor is an unprivileged user without an entry in passwd.
 const visitor = 4242
 
-// everywhere runs f with each runtime that the test machine has, as root and as a user.
+// everywhere runs f as root and as a user, with and without a PID namespace.
 func everywhere(t *testing.T, f func(t *testing.T, r trial)) {
 	t.Helper()
-	if testing.Short() {
-		t.Skip("needs root and container runtimes")
-	}
-	for _, need := range []struct{ name, debian string }{{"runc", "runc"}, {"crun", "crun"}, {"bwrap", "bubblewrap"}, {"ch-run", "charliecloud-runtime"}} {
-		if Installed(need.name) == "" {
-			t.Fatalf("%s is needed: apt-get install %s", need.name, need.debian)
-		}
-	}
-	for _, r := range []trial{
-		{runtime: "runc"},
-		{runtime: "crun"},
-		{runtime: "builtin"},
-		{runtime: "builtin", as: visitor},
-		{runtime: "bwrap", as: visitor},
-		{runtime: "ch-run", as: visitor},
-		{runtime: "runc", as: visitor},
-	} {
+	for _, r := range []trial{{pids: "private"}, {pids: "host"}, {pids: "private", as: visitor}, {pids: "host", as: visitor}} {
 		who := "root"
 		if r.as != 0 {
 			who = "user"
 		}
-		t.Run(who+"/"+r.runtime, func(t *testing.T) { f(t, r) })
+		t.Run(who+"/"+r.pids, func(t *testing.T) { f(t, r) })
 	}
 }
 
@@ -268,18 +255,15 @@ func TestIdentity(t *testing.T) {
 	everywhere(t, func(t *testing.T, r trial) {
 		out, errs, code := r.run(t, "id", "-u")
 		want := strconv.Itoa(int(r.as))
-		if r.as != 0 && r.runtime == "runc" {
-			want = "0" // of its own user namespace
-		}
 		if strings.TrimSpace(out) != want || code != 0 {
 			t.Errorf("id -u: %q, want %s; %d %s", out, want, code, errs)
 		}
 		if r.as != 0 {
-			if out, errs, _ := r.run(t, "id", "-un"); r.runtime != "runc" && out != "visitor\n" {
+			if out, errs, _ := r.run(t, "id", "-un"); out != "visitor\n" {
 				t.Errorf("id -un: %q, %s", out, errs)
 			}
 			out, errs, _ := r.run(t, "grep", "-E", "^(CapPrm|CapEff|CapAmb)", "/proc/self/status")
-			if r.runtime != "runc" && r.runtime != "ch-run" && strings.Trim(strings.ReplaceAll(out, "Cap", ""), "PrmEfAb:\t0\n") != "" {
+			if strings.Trim(strings.ReplaceAll(out, "Cap", ""), "PrmEfAb:\t0\n") != "" {
 				t.Errorf("a user's command has capabilities: %s %s", out, errs)
 			}
 			r.user = "daemon"
@@ -317,12 +301,12 @@ test -c /dev/urandom && test -L /dev/fd && test -d /dev/shm && echo dev
 test -e /dev/sda || test -e /dev/vda || echo no disks
 touch /usr/share/written && echo written
 rm -r /usr/share/doc && mkdir /usr/share/doc && ls /usr/share/doc | wc -l
-ls -d /proc/[0-9]* | wc -l | grep -q '^.$' && echo own processes
+test $PPID = 1 && echo private || echo host
 mkdir /sys/x 2>/dev/null || echo sys is read-only
 cat /sys/class/net/lo/mtu
 `
 		out, errs, _ := r.run(t, "sh", "-c", script)
-		want := "null\n3\ndev\nno disks\nwritten\n0\nown processes\nsys is read-only\n65536\n"
+		want := "null\n3\ndev\nno disks\nwritten\n0\n" + r.pids + "\nsys is read-only\n65536\n"
 		if out != want {
 			t.Errorf("got\n%swant\n%s\n%s", out, want, errs)
 		}
@@ -356,14 +340,14 @@ func TestBinds(t *testing.T) {
 		r.binds = dir + ":/new/place " + dir + ":/usr/games:ro " + dir + "/file:/etc/motd"
 		out, errs, code := r.run(t, "sh", "-c", `
 cat /new/place/file /usr/games/file /etc/motd
-echo changed > /new/place/out-`+r.runtime+`; touch /usr/games/x 2>/dev/null || echo read-only`)
+echo changed > /new/place/out-`+r.pids+`; touch /usr/games/x 2>/dev/null || echo read-only`)
 		if want := strings.Repeat("from the host\n", 3) + "read-only\n"; out != want || code != 0 {
 			t.Errorf("got %q, %s, %d", out, errs, code)
 		}
-		if b, err := os.ReadFile(filepath.Join(dir, "out-"+r.runtime)); string(b) != "changed\n" {
+		if b, err := os.ReadFile(filepath.Join(dir, "out-"+r.pids)); string(b) != "changed\n" {
 			t.Errorf("on the host: %q, %v", b, err)
 		}
-		_ = os.Remove(filepath.Join(dir, "out-"+r.runtime))
+		_ = os.Remove(filepath.Join(dir, "out-"+r.pids))
 		r.binds = "/does/not/exist:/x"
 		if _, errs, code := r.run(t, "true"); code != 125 || !strings.Contains(errs, "/does/not/exist") {
 			t.Errorf("a source that is not there: %d, %s", code, errs)
@@ -486,12 +470,6 @@ func TestKillLeavesNothing(t *testing.T) {
 			_ = cmd.Wait()
 			settled(t, before, fmt.Sprintf("killed after %d ms", after))
 		}
-		// A background process of the command ends with it.
-		cmd := r.command(t, "sh", "-c", "sleep 1000 & echo started")
-		if err := cmd.Run(); err != nil {
-			t.Error(err)
-		}
-		settled(t, before, "ended with a process in the background")
 	})
 }
 
@@ -524,8 +502,7 @@ func state(t *testing.T) []string {
 			continue
 		}
 		line := strings.ReplaceAll(string(b), "\x00", " ")
-		if strings.HasPrefix(line, insideName) || strings.HasPrefix(line, execName) ||
-			strings.Contains(line, fmt.Sprintf("sleep %d.", 1000+os.Getpid())) {
+		if strings.HasPrefix(line, insideName) || strings.Contains(line, fmt.Sprintf("sleep %d.", 1000+os.Getpid())) {
 			all = append(all, "process "+line)
 		}
 	}

@@ -80,18 +80,12 @@ func denyTerminalInjection() error {
 
 // installFilter applies a seccomp filter to this thread and the programs that it executes.
 func installFilter(code []unix.SockFilter) error {
-	_, err := installFilterWith(code, 0)
-	return err
-}
-
-// installFilterWith is installFilter with further flags. It returns the descriptor that these ask for.
-func installFilterWith(code []unix.SockFilter, flags uintptr) (uintptr, error) {
 	program := unix.SockFprog{Len: uint16(len(code)), Filter: &code[0]}
 	// Without SPEC_ALLOW, kernels before 5.16 slow a filtered process down with speculation mitigations.
-	fd, _, errno := unix.Syscall(unix.SYS_SECCOMP, unix.SECCOMP_SET_MODE_FILTER, flags|unix.SECCOMP_FILTER_FLAG_SPEC_ALLOW,
+	_, _, errno := unix.Syscall(unix.SYS_SECCOMP, unix.SECCOMP_SET_MODE_FILTER, unix.SECCOMP_FILTER_FLAG_SPEC_ALLOW,
 		uintptr(unsafe.Pointer(&program)))
 	if errno != 0 {
-		return 0, os.NewSyscallError("seccomp", errno)
+		return os.NewSyscallError("seccomp", errno)
 	}
-	return fd, nil
+	return nil
 }

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"os"
 	"os/exec"
+	"os/signal"
 	"path/filepath"
 	"runtime"
 	"slices"
@@ -19,7 +20,7 @@ import (
 
 // What callers decide on.
 var (
-	// ErrUnsupported says that this host lacks what running needs: namespaces, FUSE, a runtime.
+	// ErrUnsupported says that this host lacks what running needs: namespaces or FUSE.
 	ErrUnsupported = errors.New("not supported on this host")
 	// ErrNoSpace says that the private tmpfs is full.
 	ErrNoSpace = errors.New("the container's writable layer is full; a larger --run-writable-size may help")
@@ -38,14 +39,11 @@ func (e *CommandError) Error() string { return e.Text }
 // Options are what is known before the image is.
 type Options struct {
 	Binds        []Bind
-	WritableSize int64 // bytes of memory for what the command writes; 0 is half of the memory
-	Terminal     bool  // give the command a terminal of its own, joined to the caller's
-	Runtime      string
+	WritableSize int64  // bytes of memory for what the command writes; 0 is half of the memory
+	Terminal     bool   // give the command a terminal of its own, joined to the caller's
 	Context      string // SELinux context of the tree's files
+	PrivatePIDs  bool   // give the command a PID namespace; not for a rank
 
-	// JobControl makes the command part of the caller's job, if the caller has a controlling terminal. RunSpec then
-	// handles the stop signals, and stops the calling process while the command is stopped.
-	JobControl bool
 	// Interactive says that standard input and output are terminals. It implies Terminal for a command that cannot share them.
 	Interactive bool
 }
@@ -65,26 +63,23 @@ type Command struct {
 
 // A Session is one stage. It serves one command.
 type Session struct {
-	wire      *wire
-	device    *os.File
-	options   *Options
-	discarded string
-	job       *job                    // nil without job control
-	signal    int                     // that killed the command
-	pid       int                     // of the stage
-	share     *share                  // of its user namespace, if other image servers may join it
-	scratch   atomic.Pointer[scratch] // removed by Close
-	done      chan struct{}           // closed when the stage has ended
-	status    error                   // of the stage, once done is closed
+	wire    *wire
+	device  *os.File
+	options *Options
+	tty     *os.File                // the caller's controlling terminal, if the session runs a command
+	remain  bool                    // the command has left processes, for which the stage stays
+	signal  int                     // that killed the command
+	pid     int                     // of the stage
+	share   *share                  // of its user namespace, if other image servers may join it
+	scratch atomic.Pointer[scratch] // removed by Close
+	done    chan struct{}           // closed when the stage has ended
+	status  error                   // of the stage, once done is closed
 }
 
-// The names of the stage (its os.Args[0]) and of the process that executes the command.
-const (
-	insideName = "muster-inside"
-	execName   = "muster-exec"
-)
+// insideName is the stage's os.Args[0]. It must not match "pkill -f muster": a relay drops the signals that the stage gets too.
+const insideName = "container-stage"
 
-// closeWait bounds how long the kernel may take to end a PID namespace.
+// closeWait bounds how long killed processes may take to exit.
 const closeWait = 10 * time.Second
 
 // Start makes the namespaces and mounts an empty FUSE connection in them; the caller serves Device.
@@ -100,28 +95,20 @@ func start(ctx context.Context, first setup, userNS, tree *os.File) (*Session, e
 		return nil, err
 	}
 	s := &Session{wire: front, options: &first.Options, done: make(chan struct{})}
-	var tty *os.File
-	if first.Options.JobControl {
-		tty, _ = os.Open("/dev/tty") // fails without a controlling terminal
-	}
-	first.Options.JobControl = tty != nil
 	err = s.supervise(func() (*os.Process, error) {
 		if userNS != nil {
-			return forkStageInto(userNS, tty == nil, socket)
+			return forkStageInto(userNS, !first.Role.runsCommand(), socket)
 		}
-		return forkStage(first.Role, tty == nil, socket)
+		return forkStage(first, socket)
 	})
 	_ = socket.Close()
 	if err != nil {
 		_ = front.Close()
-		_ = tty.Close()
 		return nil, namespaceError(err)
 	}
-	if tty != nil {
-		s.job = &job{tty: controllingTerminal{tty}, stage: s.pid, wire: front}
-	}
-	if first.Role != mountOnly && first.Role != viewer {
-		first.Caller, first.Front = callerAccount(ctx), hostPID{os.Getpid(), pidMax()}
+	if first.Role.runsCommand() {
+		s.tty, _ = os.Open("/dev/tty") // fails without a controlling terminal
+		first.Caller, first.HasTTY, first.Nohup = callerAccount(ctx), s.tty != nil, underNohup
 	}
 	m, err := front.call(ctx, message{Setup: &first}, tree)
 	if s.device = m.file(0); err == nil && s.device != nil {
@@ -189,7 +176,14 @@ func (s *Session) RunSpec(ctx context.Context, spec Spec, signals <-chan os.Sign
 	spec.Root.WritableSize = s.options.WritableSize
 	layer := newScratch(spec.Root, "/var/tmp", privateDir, os.Getenv("TMPDIR"))
 	s.scratch.Store(layer)
-	if err := s.wire.send(message{Spec: &spec, JobDirs: jobDirs, Scratch: layer.path()}); err != nil {
+	var layerLock *os.File
+	if layer != nil {
+		layerLock = layer.dir
+	}
+	if s.options.PrivatePIDs && foregroundOf(s.tty) == unix.Getpgrp() {
+		defer reclaimForeground(s.tty)
+	}
+	if err := s.wire.send(message{Spec: &spec, JobDirs: jobDirs, Scratch: layer.path()}, layerLock); err != nil {
 		return 0, s.lost(err)
 	}
 	m, err := s.wire.receive()
@@ -203,70 +197,59 @@ func (s *Session) RunSpec(ctx context.Context, spec Spec, signals <-chan os.Sign
 	case err != nil:
 		return 0, s.lost(err)
 	case m.Started == nil:
-		return 0, errors.New("the container's helper did not start the command")
+		return 0, errors.New("the container did not start the command")
 	}
 	m, err = s.attend(m, signals)
 	switch {
 	case err != nil:
 		return 0, s.lost(err)
 	case m.Exited == nil:
-		return 0, errors.New("the container's helper did not report the command's exit status")
+		return 0, errors.New("the container did not report the command's exit status")
 	}
-	s.signal, s.discarded = m.Exited.Signal, m.Discarded
-	interrupted := s.job != nil && s.job.interrupted
-	if interrupted && s.options.Runtime == "bwrap" && m.Exited.Code == 128+int(unix.SIGINT) { // bwrap turns signals into exit codes
-		s.signal = int(unix.SIGINT)
-	}
+	s.signal, s.remain = m.Exited.Signal, m.Remain
 	return m.Exited.Code, nil
 }
 
-// Discarded names the files that the command has changed in the writable layer, as in `12 files in "/opt/conda"`. It returns ""
-// if there are only caches and temporary files.
-func (s *Session) Discarded() string { return s.discarded }
-
-// attend connects the caller's terminal and signals to the command that m announces, and returns the stage's next message.
+// attend connects the caller's signals, and any second terminal, to the command that m announces. It returns the stage's last message.
 func (s *Session) attend(m message, signals <-chan os.Signal) (_ message, err error) {
 	var t *terminal
-	if m.Started.HasTerminal {
-		t, m.files = joinTerminal(m.file(0), os.Stdin, os.Stdout), m.files[1:]
+	var poll <-chan time.Time
+	if master := m.file(0); master != nil {
+		t, poll = joinTerminal(master, os.Stdin, os.Stdout), time.Tick(pollInterval)
 		defer t.Close()
 	}
-	relay := forwardAll
-	if s.job != nil {
-		s.job.second, relay = t, s.job.run
-		err = s.job.begin(m.file(0), m.file(1))
-	} else if t != nil {
-		err = t.attach()
+	stopRequests := make(chan os.Signal, 1)
+	if m.Started.OwnSession { // the front stops when the command has
+		signal.Notify(stopRequests, unix.SIGTSTP)
+		defer signal.Stop(stopRequests)
 	}
-	if err != nil {
-		return message{}, err
-	}
-	forward := func(sig os.Signal) {
-		switch n, ok := sig.(syscall.Signal); {
-		case !ok:
-		case n == syscall.SIGWINCH && t != nil:
-			t.resize()
-		default:
-			_ = s.wire.send(message{Signal: int(n)})
-		}
-	}
-	ended := make(chan struct{})
+	stopped := make(chan struct{}) // closed after the last message
 	go func() {
-		defer close(ended)
-		m, err = s.wire.receive()
+		defer close(stopped)
+		for m, err = s.wire.receive(); m.Stopped; m, err = s.wire.receive() {
+			stopped <- struct{}{}
+		}
 	}()
-	relay(signals, forward, ended)
-	return m, err
-}
-
-// forwardAll is job.run without job control.
-func forwardAll(signals <-chan os.Signal, forward func(os.Signal), ended <-chan struct{}) {
+	forward := func(sig os.Signal) { _ = s.wire.send(message{Signal: int(sig.(syscall.Signal))}) }
 	for {
+		t.attach()
 		select {
-		case sig := <-signals:
+		case <-poll:
+		case sig := <-stopRequests:
 			forward(sig)
-		case <-ended:
-			return
+		case sig := <-signals:
+			if sig == unix.SIGWINCH && t != nil {
+				t.resize()
+			} else {
+				forward(sig)
+			}
+		case _, isStopped := <-stopped:
+			if !isStopped {
+				return m, err
+			}
+			t.detach()
+			suspend(t != nil) // the rest of the job has not seen a Ctrl-Z that went to the second terminal
+			forward(unix.SIGCONT)
 		}
 	}
 }
@@ -286,14 +269,18 @@ func (s *Session) lost(err error) error {
 	return errors.New("the process that holds the container exited unexpectedly")
 }
 
-// Close ends the stage and everything in its namespaces, and waits for that. It may be called at any
-// time, more than once.
+// Close ends the stage and the container's processes, and waits for that. It leaves them running if they have outlived the command. It
+// may be called at any time, more than once, and accepts nil.
 func (s *Session) Close() error {
-	s.share.Close()
-	if s.job != nil {
-		defer s.job.tty.Close()
+	if s == nil {
+		return nil
 	}
+	s.share.Close()
+	_ = s.tty.Close()
 	_ = s.wire.Close()
+	if s.remain {
+		return nil
+	}
 	select {
 	case <-s.done:
 		s.scratch.Swap(nil).Close()

@@ -29,9 +29,14 @@ func (s *Session) RaiseSignal() {
 	_ = unix.Tgkill(os.Getpid(), unix.Gettid(), unix.Signal(s.signal))
 }
 
-// ShellExpectsSignal reports whether the caller should call RaiseSignal for the sake of job control.
+// ShellExpectsSignal reports whether the caller should call RaiseSignal. A shell ends a loop or a script after Ctrl-C, and restores
+// the terminal's modes after a crash, only if its child has died of the signal.
 func (s *Session) ShellExpectsSignal() bool {
-	return s.job != nil && s.job.shellExpectsSignal(unix.Signal(s.signal))
+	session, _ := unix.Getsid(0)
+	hasNoShell := session == os.Getpid()
+	isShellJob := s.tty != nil && unix.Getpgrp() == os.Getpid()
+	isExpected := isShellJob || s.signal == int(unix.SIGINT)
+	return isExpected && !hasNoShell
 }
 
 const numSignals = 64
@@ -51,9 +56,9 @@ func sigaction(sig int, set *signalAction) (old signalAction) {
 	return old
 }
 
-// resetSignals makes the programs that this thread starts begin with no signal ignored or blocked.
+// resetSignals makes the programs that this thread starts begin with no signal blocked, and none ignored but SIGHUP.
 func resetSignals() {
-	for sig := 1; sig <= numSignals; sig++ {
+	for sig := int(unix.SIGHUP) + 1; sig <= numSignals; sig++ {
 		if sigaction(sig, nil)[0] == ignoreAction[0] {
 			sigaction(sig, new(signalAction))
 		}
@@ -88,23 +93,15 @@ func withBlocked(sig unix.Signal, f func()) {
 	_ = unix.PthreadSigmask(unix.SIG_SETMASK, &old, nil)
 }
 
-// signalRestOfGroup signals the other processes in the caller's process group.
-func signalRestOfGroup(sig unix.Signal) {
-	old := sigaction(int(sig), &ignoreAction)
-	_ = unix.Kill(0, sig)
-	sigaction(int(sig), &ignoreAction) // discards the signal if it was queued because a thread had it blocked
-	sigaction(int(sig), &old)
-}
-
-// stopSelf stops this process or its whole group with sig, and returns when it has been continued.
-func stopSelf(sig unix.Signal, wholeGroup bool) {
-	old := sigaction(int(sig), new(signalAction))
+// suspend stops this process or its whole group as Ctrl-Z does, and returns when it has been continued.
+func suspend(wholeGroup bool) {
+	old := sigaction(int(unix.SIGTSTP), new(signalAction))
 	// This thread's signal is pending before the shell can see the group stop, so an early SIGCONT cancels it.
-	withBlocked(sig, func() {
-		_ = unix.Tgkill(os.Getpid(), unix.Gettid(), sig)
+	withBlocked(unix.SIGTSTP, func() {
+		_ = unix.Tgkill(os.Getpid(), unix.Gettid(), unix.SIGTSTP)
 		if wholeGroup {
-			_ = unix.Kill(0, sig)
+			_ = unix.Kill(0, unix.SIGTSTP)
 		}
 	})
-	sigaction(int(sig), &old)
+	sigaction(int(unix.SIGTSTP), &old)
 }

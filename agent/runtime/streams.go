@@ -10,7 +10,6 @@ import (
 	"path/filepath"
 	"slices"
 	"sync"
-	"syscall"
 
 	"golang.org/x/sys/unix"
 )
@@ -35,7 +34,7 @@ const (
 	modeBits = 0o7777
 )
 
-// grant gives the user of p access to the standard streams that are not nil. If that fails, the command can still use the descriptors.
+// grant gives the user of p access to the standard streams that are the caller's. If that fails, the command can still use the descriptors.
 func (a *streamAccess) grant(p process, streams []*os.File) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
@@ -46,15 +45,12 @@ func (a *streamAccess) grant(p process, streams []*os.File) {
 		var st unix.Stat_t
 		needed := neededPermissions(fd)
 		switch {
-		case stream == nil:
+		case int(stream.Fd()) != fd: // a second terminal
 		case unix.Fstat(fd, &st) != nil || st.Mode&needed == needed:
 		case isAnonymousPipe(fd):
 			// Give all users access. This is safe because only the processes that hold an anonymous pipe can reach it.
 			_ = unix.Fchmod(fd, 0o666)
 		default:
-			// Clear the parent-death signal, so that this process can still restore the file's permissions if its parent is
-			// killed. In that case passSignals notices the closed socket and exits.
-			_, _, _ = syscall.AllThreadsSyscall(unix.SYS_PRCTL, unix.PR_SET_PDEATHSIG, 0, 0)
 			l, err := joinLoan(fd, fmt.Sprintf(recordPath, st.Dev, st.Ino), p, needed)
 			if err == nil {
 				a.loans = append(a.loans, l)

@@ -1,6 +1,7 @@
 package runtime
 
 import (
+	"errors"
 	"io"
 	"os"
 	"strconv"
@@ -19,9 +20,26 @@ type terminal struct {
 	drain  chan struct{}              // closed when the command's side has nothing more to say
 }
 
-// drainWait bounds how long output is read after the command has ended; the kernel ends the rest of
-// its processes, and with them the last user of the terminal, much sooner.
-const drainWait = 2 * time.Second
+const (
+	// drainWait bounds how long output is read after the command has ended, if its children keep the terminal open.
+	drainWait = 2 * time.Second
+	// pollInterval is how often the front checks whether it has the terminal. A shell's "fg" sends no signal to a running job.
+	pollInterval = 250 * time.Millisecond
+)
+
+// foregroundOf returns the foreground process group of a controlling terminal, or else 0.
+func foregroundOf(tty *os.File) int {
+	group, _ := unix.IoctlGetUint32(int(tty.Fd()), unix.TIOCGPGRP)
+	return int(group)
+}
+
+// reclaimForeground takes a terminal back from a process group that has exited. A shell in a PID namespace cannot return the terminal,
+// because the caller's group has no number there.
+func reclaimForeground(tty *os.File) {
+	if group := foregroundOf(tty); group > 0 && errors.Is(unix.Kill(-group, 0), unix.ESRCH) {
+		withBlocked(unix.SIGTTOU, func() { _ = unix.IoctlSetPointerInt(int(tty.Fd()), unix.TIOCSPGRP, unix.Getpgrp()) })
+	}
+}
 
 // joinTerminal starts copying output. Input needs attach.
 func joinTerminal(master, in, out *os.File) *terminal {
@@ -35,23 +53,22 @@ func joinTerminal(master, in, out *os.File) *terminal {
 
 // inBackground reports whether attach would stop this process.
 func (t *terminal) inBackground() bool {
-	group := controllingTerminal{t.in}.foreground()
+	group := foregroundOf(t.in)
 	return group != 0 && group != unix.Getpgrp()
 }
 
-// attach makes the caller's terminal raw, and copies its input until detach.
-func (t *terminal) attach() error {
-	if t.saved.Load() != nil {
-		return nil
+// attach makes the caller's terminal raw, and copies its input until detach. It does nothing in the background, or for nil.
+func (t *terminal) attach() {
+	if t == nil || t.saved.Load() != nil || t.inBackground() {
+		return
 	}
 	saved, err := term.MakeRaw(int(t.in.Fd()))
-	if err != nil {
-		return err
+	if err != nil { // after a hangup
+		return
 	}
 	t.saved.Store(saved)
 	t.resize()
 	go t.copyInput(saved)
-	return nil
 }
 
 // copyInput reads only when there is input, because a read cannot be cancelled, and would stop a job in the background.
@@ -73,8 +90,11 @@ func (t *terminal) copyInput(attachment *term.State) {
 	}
 }
 
-// detach restores the caller's terminal.
+// detach restores the caller's terminal. It accepts nil.
 func (t *terminal) detach() {
+	if t == nil {
+		return
+	}
 	saved := t.saved.Swap(nil)
 	if saved != nil && !t.inBackground() { // otherwise the shell has already set its own modes
 		_ = term.Restore(int(t.in.Fd()), saved)
@@ -102,7 +122,7 @@ func (t *terminal) Close() {
 
 // openTerminal makes a terminal in the devpts file system below root and returns its two ends.
 func openTerminal(root string) (master, slave *os.File, err error) {
-	m, err := os.OpenFile(root+"/dev/pts/ptmx", os.O_RDWR|unix.O_NOCTTY, 0)
+	m, err := os.OpenFile(root+"/dev/ptmx", os.O_RDWR|unix.O_NOCTTY, 0)
 	if err != nil {
 		return nil, nil, err
 	}

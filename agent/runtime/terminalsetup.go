@@ -9,45 +9,38 @@ import (
 	"golang.org/x/term"
 )
 
-// setUpTerminal decides whether p gets the caller's terminal, its own or none, and prepares the stage for that.
-func (s *stage) setUpTerminal(p *process) error {
-	// Another user could read from a shared terminal, or type into it. runc and crun always start a new session.
-	mayShare := p.UID == s.uid && s.o.Runtime != "runc" && s.o.Runtime != "crun"
-	switch {
-	case s.o.Terminal:
-	case mayShare || !s.o.Interactive:
-		s.callerStreams = []*os.File{os.Stdin, os.Stdout, os.Stderr}
-	default:
-		s.o.Terminal = true
-		if !term.IsTerminal(unix.Stderr) {
-			s.callerStreams = []*os.File{nil, nil, os.Stderr}
-		}
-	}
-	p.OwnTerminal, p.JobControl = s.o.Terminal, s.o.JobControl
-	mayShare = mayShare && !p.OwnTerminal
+// setUpTerminal decides whether p gets the caller's terminal, a second one or none. It returns p's standard streams, and the master of
+// a second terminal.
+func (s *stage) setUpTerminal(p *process) (streams []*os.File, master *os.File, err error) {
+	streams = []*os.File{os.Stdin, os.Stdout, os.Stderr}
+	isOtherUser := p.UID != s.uid // who could read from a shared terminal, or type into it
+	needsSecond := isOtherUser && s.o.Interactive
+	p.OwnTerminal = s.o.Terminal || needsSecond
+	mayShare := !isOtherUser && !p.OwnTerminal
+	mustLeave := s.hasTTY && !mayShare
+	p.SharesTerminal, p.OwnSession = s.hasTTY && mayShare, mustLeave || p.OwnTerminal
 	if mayShare {
 		s.nameTerminal()
 	}
-	if !p.JobControl {
-		return nil // the stage has been in a session of its own from the start
+	if !p.OwnSession {
+		return streams, nil, nil
 	}
-	p.SharesTerminal = mayShare
-	switch {
-	case !p.SharesTerminal:
-		_, err := unix.Setsid()
-		return os.NewSyscallError("setsid", err)
-	case s.role == rank: // it has to survive a SIGKILL for the front's group, to kill its descendants
-		return os.NewSyscallError("setpgid", unix.Setpgid(0, 0))
+	// The stage leads the session, so that the command's exit sends no hangup to its children.
+	if _, err := unix.Setsid(); err != nil || !p.OwnTerminal {
+		return streams, nil, os.NewSyscallError("setsid", err)
 	}
-	return nil
-}
-
-// leaveSession orphans the process group of the command, which stays in the caller's session.
-func (s *stage) leaveSession(group int) {
-	if s.role == rank {
-		_ = unix.Setpgid(0, group) // the leader of a group cannot start a session
+	master, slave, err := openTerminal(s.root)
+	if err != nil {
+		return nil, nil, err
 	}
-	_, _ = unix.Setsid() // fails if it has done so before
+	if !s.user {
+		_ = slave.Chown(p.UID, -1) // for opening /dev/stdout; the descriptors work in any case
+	}
+	streams[unix.Stdin], streams[unix.Stdout] = slave, slave
+	if s.o.Terminal || term.IsTerminal(unix.Stderr) {
+		streams[unix.Stderr] = slave
+	}
+	return streams, master, os.NewSyscallError("setting the terminal", unix.IoctlSetInt(int(slave.Fd()), unix.TIOCSCTTY, 0))
 }
 
 // nameTerminal mounts the caller's terminal on its own path, where ttyname(3) looks for it. Failing that, glibc also finds it

@@ -145,7 +145,7 @@ func (r *Ranks) Share(info []byte) {
 }
 
 // KeepUntilExit makes the lease last until this process exits, even if it calls Exec.
-func (l *Lease) KeepUntilExit() error { return l.server.send(message{Follow: true}) }
+func (l *Lease) KeepUntilExit() error { return l.server.send(message{Follow: os.Getpid()}) }
 
 // Exec replaces this process with a program, which gets the descriptors that this process was started with.
 func Exec(path string, args, env []string) error {

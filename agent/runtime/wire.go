@@ -21,27 +21,23 @@ type message struct {
 	Hold    *holdSetup
 	Spec    *Spec
 	JobDirs []string // with Spec: the targets of the binds that its JobDirs have become
-	Scratch string   // with Hold or Spec: a directory for the writable layer
+	Scratch string   // with Hold or Spec: a directory for the writable layer; Spec carries its lock
 	Signal  int
 	Clone   bool   // asks for a clone of the mount that the stage shares
 	Cover   string // asks a viewer to mount on this directory of the host
 	Narrow  bool   // with Cover: asks the viewer to replace the directory's mount with mounts of its files
 	Largest int    // with Narrow: how many files to cover
 
-	LeaveSession bool // to a stage: see stage.leaveSession
-
 	// From a stage.
-	Mounted   bool     // carries the FUSE descriptor or the clone, if any
-	Limit     Limit    // with Mounted, from a holder
-	Started   *started // carries the terminal's master, if any; then, for job control, the helper's socket and any groupWatcher's pipe
-	Exited    *exited
-	Discarded string // with Exited: see Session.Discarded
-	Failed    *failure
+	Mounted bool     // carries the FUSE descriptor or the clone, if any
+	Limit   Limit    // with Mounted, from a holder
+	Started *started // carries the master of a second terminal, if any
+	Stopped bool     // a command in a session of its own has stopped
+	Exited  *exited
+	Remain  bool // with Exited, and to an image server: the command has left processes
+	Failed  *failure
 
-	Exec  *process // to the process that executes the command
-	Nohup bool     // to the same, with the permission to go ahead: ignore SIGHUP. May carry a socket for announceModeChanges
-
-	Follow bool // to an image server: the lease lasts as long as the sender's process
+	Follow int // to an image server: the lease lasts as long as this process
 
 	// From an image server.
 	Info []byte
@@ -51,11 +47,8 @@ type message struct {
 }
 
 type (
-	started struct {
-		PID         int
-		HasTerminal bool
-	}
-	exited struct{ Code, Signal int }
+	started struct{ OwnSession bool }
+	exited  struct{ Code, Signal int }
 )
 
 // A failure is an error in a message.

@@ -19,7 +19,6 @@ import (
 
 	"golang.org/x/sys/unix"
 
-	"github.com/muster-hpc/muster/agent/runtime"
 	"github.com/muster-hpc/muster/cmd/muster/internal/analyze/preflight"
 	"github.com/muster-hpc/muster/tests/images"
 	"github.com/muster-hpc/muster/tests/registry"
@@ -30,7 +29,7 @@ import (
 const mainEnv = "MUSTER_TEST_MAIN"
 
 func TestMain(m *testing.M) {
-	if os.Getenv(mainEnv) != "" || os.Args[0] != "" && strings.HasPrefix(os.Args[0], "muster-") {
+	if os.Getenv(mainEnv) != "" || os.Args[0] == "container-stage" || strings.HasPrefix(os.Args[0], "muster-") {
 		main()
 	}
 	flag.Parse()
@@ -321,27 +320,15 @@ func TestRequireLazy(t *testing.T) {
 
 func TestUsersGainNothing(t *testing.T) {
 	c := newCLI(t, visitor, images.RunConfig{User: "worker"})
-	for _, r := range runtime.Names(false) {
-		if r != "builtin" && runtime.Installed(r) == "" {
-			continue // tests/setup installs what Debian has
-		}
-		t.Run(r, func(t *testing.T) {
-			c := *c
-			c.t = t
-			out := c.ok("run", "--runtime", r, "-w", "/srv", c.image, "sh", "-c",
-				"id -u; ./suid -u; ./capable -u; grep -h ^CapEff /proc/self/status; cat /srv/file; touch /srv/mine && echo mine; mount -t tmpfs none /srv 2>/dev/null || echo no mount")
-			want := fmt.Sprintf("%d\n%d\n%d\nCapEff:\t0000000000000000\ncontent\nmine\nno mount\n", visitor, visitor, visitor)
-			if r == "runc" {
-				want = strings.ReplaceAll(want, fmt.Sprint(visitor), "0")
-			}
-			if out != want {
-				t.Errorf("got\n%swant\n%s", out, want)
-			}
-			// Root's files on the host stay root's.
-			if _, errs, code := c.run("run", "--runtime", r, "--bind", "/root:/r", c.image, "ls", "/r"); code == 0 {
-				t.Errorf("a user lists /root: %s", errs)
-			}
-		})
+	out := c.ok("run", "-w", "/srv", c.image, "sh", "-c",
+		"id -u; ./suid -u; ./capable -u; grep -h ^CapEff /proc/self/status; cat /srv/file; touch /srv/mine && echo mine; mount -t tmpfs none /srv 2>/dev/null || echo no mount")
+	want := fmt.Sprintf("%d\n%d\n%d\nCapEff:\t0000000000000000\ncontent\nmine\nno mount\n", visitor, visitor, visitor)
+	if out != want {
+		t.Errorf("got\n%swant\n%s", out, want)
+	}
+	// Root's files on the host stay root's.
+	if _, errs, code := c.run("run", "--bind", "/root:/r", c.image, "ls", "/r"); code == 0 {
+		t.Errorf("a user lists /root: %s", errs)
 	}
 }
 
@@ -464,49 +451,44 @@ func TestFullDisk(t *testing.T) {
 func TestTerminal(t *testing.T) {
 	for _, uid := range []int{0, visitor} {
 		c := newCLI(t, uid, images.RunConfig{})
-		for _, r := range runtime.Names(uid == 0) {
-			if r != "builtin" && runtime.Installed(r) == "" {
-				continue // tests/setup installs what Debian has
+		t.Run(fmt.Sprint(uid), func(t *testing.T) {
+			master, slave := openPTY(t)
+			defer master.Close()
+			cmd := c.command("run", c.image, "sh", "-c", "test -t 0 && test -t 1 && echo terminal; stty size; read line; echo got $line; exec sleep 100")
+			cmd.Stdin, cmd.Stdout, cmd.Stderr = slave, slave, slave
+			if cmd.SysProcAttr == nil {
+				cmd.SysProcAttr = &syscall.SysProcAttr{}
 			}
-			t.Run(fmt.Sprintf("%d/%s", uid, r), func(t *testing.T) {
-				master, slave := openPTY(t)
-				defer master.Close()
-				cmd := c.command("run", "--runtime", r, c.image, "sh", "-c", "test -t 0 && test -t 1 && echo terminal; stty size; read line; echo got $line; exec sleep 100")
-				cmd.Stdin, cmd.Stdout, cmd.Stderr = slave, slave, slave
-				if cmd.SysProcAttr == nil {
-					cmd.SysProcAttr = &syscall.SysProcAttr{}
-				}
-				cmd.SysProcAttr.Setsid, cmd.SysProcAttr.Setctty = true, true
-				if err := cmd.Start(); err != nil {
-					t.Fatal(err)
-				}
-				slave.Close()
-				var seen strings.Builder
-				expect := func(want string) {
-					t.Helper()
-					buf := make([]byte, 1024)
-					for deadline := time.Now().Add(60 * time.Second); !strings.Contains(seen.String(), want); {
-						if time.Now().After(deadline) {
-							t.Fatalf("no %q in %q", want, seen.String())
-						}
-						_ = master.SetReadDeadline(deadline)
-						n, err := master.Read(buf)
-						seen.Write(buf[:n])
-						if err != nil {
-							t.Fatalf("no %q in %q: %v", want, seen.String(), err)
-						}
+			cmd.SysProcAttr.Setsid, cmd.SysProcAttr.Setctty = true, true
+			if err := cmd.Start(); err != nil {
+				t.Fatal(err)
+			}
+			slave.Close()
+			var seen strings.Builder
+			expect := func(want string) {
+				t.Helper()
+				buf := make([]byte, 1024)
+				for deadline := time.Now().Add(60 * time.Second); !strings.Contains(seen.String(), want); {
+					if time.Now().After(deadline) {
+						t.Fatalf("no %q in %q", want, seen.String())
+					}
+					_ = master.SetReadDeadline(deadline)
+					n, err := master.Read(buf)
+					seen.Write(buf[:n])
+					if err != nil {
+						t.Fatalf("no %q in %q: %v", want, seen.String(), err)
 					}
 				}
-				expect("terminal\r\n33 77\r\n")
-				_, _ = master.WriteString("hello\n")
-				expect("got hello\r\n")
-				_, _ = master.WriteString("\x03") // Ctrl-C, for the command and not for muster
-				_ = cmd.Wait()
-				if code := cmd.ProcessState.ExitCode(); code != 128+2 {
-					t.Errorf("after Ctrl-C: code %d", code)
-				}
-			})
-		}
+			}
+			expect("terminal\r\n33 77\r\n")
+			_, _ = master.WriteString("hello\n")
+			expect("got hello\r\n")
+			_, _ = master.WriteString("\x03") // Ctrl-C, for the command and not for muster
+			_ = cmd.Wait()
+			if code := cmd.ProcessState.ExitCode(); code != 128+2 {
+				t.Errorf("after Ctrl-C: code %d", code)
+			}
+		})
 	}
 }
 
@@ -542,8 +524,8 @@ func TestKilledRunLeavesNothing(t *testing.T) {
 		t.Run(fmt.Sprint(uid), func(t *testing.T) {
 			c := newCLI(t, uid, images.RunConfig{})
 			for _, after := range []time.Duration{1, 30, 60, 100, 200, 400, 800} {
-				for _, sig := range []syscall.Signal{syscall.SIGKILL, syscall.SIGTERM} {
-					cmd := c.command("run", c.image, "sh", "-c", "sleep 1000 & sleep 1000")
+				for sig, script := range map[syscall.Signal]string{syscall.SIGKILL: "sleep 1000 & sleep 1000", syscall.SIGTERM: "exec sleep 1000"} {
+					cmd := c.command("run", c.image, "sh", "-c", script)
 					if err := cmd.Start(); err != nil {
 						t.Fatal(err)
 					}

@@ -12,6 +12,7 @@ import (
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/cmd/muster/internal/cli/render"
 	"github.com/muster-hpc/muster/cmd/muster/internal/config"
+	"github.com/muster-hpc/muster/cmd/muster/internal/container"
 	"github.com/muster-hpc/muster/cmd/muster/internal/scheduler/step"
 	"github.com/muster-hpc/muster/internal/hostpath"
 )
@@ -92,7 +93,7 @@ func (a *app) configure(cmd *cobra.Command) (err error) {
 	if err := a.openLog(isOneOf(cmd, services)); err != nil {
 		return err
 	}
-	if !a.quiet {
+	if !a.quiet && !container.IsServer() { // whose parent has read the same configuration
 		logMistakes(warnings)
 	}
 	return nil

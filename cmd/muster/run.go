@@ -4,11 +4,11 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"strings"
 
 	"github.com/spf13/cobra"
 
 	"github.com/muster-hpc/muster/agent/runtime"
+	"github.com/muster-hpc/muster/cmd/muster/internal/config"
 	"github.com/muster-hpc/muster/cmd/muster/internal/container"
 	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
 	"github.com/muster-hpc/muster/cmd/muster/internal/lifecycle"
@@ -31,26 +31,23 @@ IMAGE is a Docker reference (debian:12, ghcr.io/org/app@sha256:…), an OCI layo
 A tag means what its registry says now. --pull=missing starts a cached version without asking,
 and --pull=never fails if there is none.
 
-The command sees the image, a minimal /dev, its own processes, and the host's network,
+The command sees the image, a minimal /dev, and the host's processes, network,
 /dev/shm, /sys (read-only), /etc/resolv.conf and /etc/hosts. Writes to the image are kept
-in memory and discarded, with a note. Use --bind for home and scratch directories. Open file
-descriptors and signals are passed on. The command uses your terminal, with job control.
+in memory and discarded. Use --bind for home and scratch directories.
+
+The command stays in your process group, with your terminal and open file descriptors.
+Processes that it leaves in the background keep running, and keep the image mounted.
 
 An image that Apptainer has built runs as under "apptainer run", or with a COMMAND as under
 "apptainer exec": in your working directory, with your home directory, /tmp, /var/tmp and
 environment variables. --dialect chooses either behavior for any image.
 
-For root, the image's USER and file owners apply. Other users run the command as
-themselves, own every file and gain no privileges. With --user 0 they appear as root.
+For root, the image's USER and file owners apply, and --pid is implied. Other users run the
+command as themselves, own every file and gain no privileges. With --user 0 they appear as root.
 
 Under mpiexec, srun, flux run or torchrun, the command is a rank: it gets the launcher's
 environment variables, and the ranks on a node share one mount of the image and the PID
-and user namespaces.
-
-The default runtime, "builtin", needs no other program. --runtime chooses one of
-  ` + strings.Join(runtime.Names(true), ", ") + ` (root)
-  ` + strings.Join(runtime.Names(false), ", ") + ` (other users; ranks use builtin)
-With runc, your UID is mapped to root in the container.`,
+and user namespaces.`,
 		Args: func(cmd *cobra.Command, args []string) error {
 			if err := refuseImageAsVariable(r.Env); err != nil {
 				return failedRun(err)
@@ -79,13 +76,14 @@ With runc, your UID is mapped to root in the container.`,
 	fl.BoolVar(&r.UseEntry, "entry", false, "add the host mounts and devices that jobs get ('entry' in the configuration)")
 	fl.StringVar(&r.GPUs, "gpus", "", "GPUs to add: all, a count, or device=ID[,ID…] with indexes, UUIDs or CDI names")
 	fl.BoolVar(&r.NoRank, "no-rank", false, "run in isolation even under mpiexec, srun or flux run (not for MPI programs)")
+	fl.BoolVar(&r.PrivatePIDs, "pid", false, "give the command a private PID namespace")
 	fl.BoolVar(&r.ReadOnly, "read-only", false, "make the root file system read-only; bind mounts and /dev/shm stay writable")
 	fl.StringVarP(&r.TTY, "tty", "t", "auto", "allocate a second terminal: true, false, or auto (if the command cannot share yours)")
 	fl.Lookup("tty").NoOptDefVal = "true"
 	fl.StringVar(&r.Report, "report", "", "write a JSON report of how the image was opened and what was fetched to this file")
 	fl.StringVar(&r.SELinux, "selinux-context", "", "SELinux context of the image's files")
-	markAdvanced(c, "app", "dialect", "no-rank", "report", "selinux-context")
-	fl.String("runtime", "", "same as --run-runtime")
+	fl.String("runtime", "", "same as --run-runtime, which has no effect")
+	markAdvanced(c, "app", "dialect", "no-rank", "report", "runtime", "selinux-context")
 	c.PreRun = func(cmd *cobra.Command, _ []string) {
 		if r, _ := cmd.Flags().GetString("runtime"); r != "" {
 			a.cfg.Run.Runtime = r
@@ -107,7 +105,10 @@ func failedRun(err error) error {
 }
 
 func (a *app) run(ctx context.Context, r container.Request, f imageFlags) error {
-	r.Runtime, r.WritableSize, r.Entry = a.cfg.Run.Runtime, int64(a.cfg.Run.WritableSize), a.cfg.Entry
+	if err := config.CheckRuntime(a.cfg.Run.Runtime); err != nil {
+		return usagef("--runtime %v", err)
+	}
+	r.WritableSize, r.Entry = int64(a.cfg.Run.WritableSize), a.cfg.Entry
 	r.HandOver, r.Notes = a.handOver, a.notes()
 	r.OpenSettings = fmt.Sprint(f, a.cfg.Store.Dir)
 	r.Open = func(ctx context.Context) (*lifecycle.Image, error) {
@@ -115,6 +116,9 @@ func (a *app) run(ctx context.Context, r container.Request, f imageFlags) error 
 		return a.openImage(ctx, new(launch.Current()), r.Image, f, r.Args)
 	}
 	code, err := container.Run(ctx, r)
+	if errors.Is(err, container.ErrReported) {
+		return finished(exitRunFailed)
+	}
 	if err != nil {
 		return err
 	}

@@ -20,14 +20,14 @@ import (
 // containers are the images that containers are compared for.
 var containers = []string{"debian-python", "torture"}
 
-// TestContainerEqualsContainer lists the whole tree from inside a container that muster runs with runc, and
+// TestContainerEqualsContainer lists the whole tree from inside a container that muster runs, and
 // from inside one that runc runs over umoci's unpack: both are the same.
 func TestContainerEqualsContainer(t *testing.T) {
 	for _, name := range containers {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			h := newHost(t, 0)
-			cmd := h.command("run", "--runtime", "runc", "--bind", self()+":/walker:ro", "--env", asUser+"="+inside, "--user", "0:0", "--workdir", "/", "--entrypoint", "/walker", image(t, name))
+			cmd := h.command("run", "--bind", self()+":/walker:ro", "--env", asUser+"="+inside, "--user", "0:0", "--workdir", "/", "--entrypoint", "/walker", image(t, name))
 			got := h.inside(cmd)
 
 			u := h.unpacked(name)

@@ -129,7 +129,7 @@ func TestGPUsWithCDI(t *testing.T) {
 	node.executable("hook", mockHook)
 	node.executable("cdi/other.json", "{another vendor's damaged file")
 	dirs := "--entry-cdi-dirs=" + filepath.Dir(node.executable("cdi/nvidia.yaml", fmt.Sprintf(mockSpec, node.dir)))
-	withEachRuntime(t, func(t *testing.T, h *host, _ string) {
+	withEachUser(t, func(t *testing.T, h *host) {
 		h.muster("run", dirs, "--gpus", "device=1", "--read-only", ref, "sh", "-ec",
 			"nvidia-smi; cat /dev/nvidia1; readlink -e /driver/libcuda.so; echo /dev/nvidia* $NVIDIA_VISIBLE_DEVICES",
 		).expect(t, "GPU 0\n/driver/libcuda.so.550.1\n/dev/nvidia1 void\n")

@@ -44,10 +44,14 @@ func TestKilledRuns(t *testing.T) {
 				if i%8 == 0 {
 					h.forget() // so that there is something to pull
 				}
-				// A shell that waits for a program keeps SIGINT until that ends, in a container as outside; hence exec.
-				r := h.start("run", ref, "sh", "-c", "python3 -c 'import json'; sleep 60 & exec sleep 60")
-				time.Sleep(time.Duration(random.ExpFloat64() * float64(400*time.Millisecond)))
 				sig := []syscall.Signal{syscall.SIGKILL, syscall.SIGKILL, syscall.SIGTERM, syscall.SIGINT}[i%4]
+				// A shell that waits for a program keeps SIGINT until that ends, in a container as outside; hence exec.
+				script := "python3 -c 'import json'; exec sleep 600"
+				if sig == syscall.SIGKILL { // only this signal ends the command's children too
+					script = "setsid sleep 600 & " + script
+				}
+				r := h.start("run", ref, "sh", "-c", script)
+				time.Sleep(time.Duration(random.ExpFloat64() * float64(400*time.Millisecond)))
 				began := time.Now()
 				r.Process.Signal(sig)
 				if code := r.end(t); sig != syscall.SIGKILL && code != 128+int(sig) {
@@ -106,7 +110,7 @@ func TestKilledStages(t *testing.T) {
 	eventually(t, "the command runs", func() bool { return strings.Contains(r.out.String(), "ready") })
 	killed := false
 	for _, p := range processesWith(h.store) {
-		if strings.HasPrefix(commandLine(p), "muster-") {
+		if strings.HasPrefix(commandLine(p), "container-stage") {
 			killed = unix.Kill(p, unix.SIGKILL) == nil
 		}
 	}

@@ -110,6 +110,8 @@ var sameOutput = []string{
 	`f() { echo function; }; $RUN bash -c "$(declare -f f); f"`,
 	`$RUN sh -c 'read _ _ _ _ group _ </proc/self/stat; test $group -gt 1; echo $?'`,
 	`for i in 1 2 3; do $RUN sh -c 'echo $$'; done | sort -u | wc -l`,
+	`$RUN sh -c "grep -qs bash /proc/$$/comm && echo visible || echo hidden"; :`,
+	inScript(`trap 'echo signalled' URG; $RUN sh -c 'kill -URG 0'; echo end`),
 	`file=$($RUN mktemp); dirname $file; rm $file`,
 }
 
@@ -145,7 +147,7 @@ func TestRunIsAnOrdinaryCommand(t *testing.T) {
 			// Apptainer may unmount the image before these children have finished, so there is no comparison.
 			for _, line := range []string{
 				checkpointAtTimeout("TERM", ""), checkpointAtTimeout("TERM", `trap "exit 143" TERM;`), checkpointAtTimeout("HUP", ""),
-				`mkfifo ready$$; $RUN bash -c 'exec > >(echo >&3; read x; read end; sleep 0.3; echo $x); read x <&3; echo saved' 3<>ready$$`,
+				`mkfifo ready$$; $RUN bash -c 'exec > >(echo >&3; read x; read end; sleep 0.3; echo $x); read x <&3; echo saved' 3<>ready$$ | cat`,
 			} {
 				if got := outputOf(t, muster, line); got != "saved\n" {
 					t.Errorf("%s\nprints %q", line, got)
@@ -154,8 +156,6 @@ func TestRunIsAnOrdinaryCommand(t *testing.T) {
 			// run.md lists these differences.
 			for _, c := range []struct{ line, muster, apptainer string }{
 				{`$RUN sh -c 'echo >/opt/site/new && echo written || echo refused' 2>/dev/null`, "written\n", "refused\n"},
-				{`$RUN sh -c "grep -qs bash /proc/$$/comm && echo visible || echo hidden"; :`, "hidden\n", "visible\n"},
-				{inScript(`trap 'echo signalled' URG; $RUN sh -c 'kill -URG 0'; echo end`), "end\n", "signalled\nend\n"},
 			} {
 				if got, other := outputOf(t, muster, c.line), outputOf(t, apptainer, c.line); got != c.muster || other != c.apptainer {
 					t.Errorf("%q\nmuster    %q\nApptainer %q", c, got, other)
@@ -179,20 +179,15 @@ func TestJobControlOnEveryRoute(t *testing.T) {
 	}{
 		"root":         {0, run(""), shared},
 		"another user": {0, run("--user 4321"), second},
-		"runc":         {0, run("--runtime runc"), second[:3]},
-		"crun":         {0, run("--runtime crun"), second[:3]},
 		"--tty":        {somebody, run("--tty"), []string{"background", "suspend"}},
 		"as root":      {somebody, run("--user 0"), shared},
-		"bwrap":        {somebody, run("--runtime bwrap"), shared},
-		"ch-run":       {somebody, run("--runtime ch-run"), shared},
-		"apptainer":    {somebody, run("--runtime apptainer"), shared},
+		"--pid":        {somebody, run("--pid"), shared},
 		"rank":         {somebody, "env PMI_RANK=0 PMI_SIZE=2 " + run(""), shared},
 		"host-exec":    {somebody, binary + " host-exec --shared-dirs model", shared},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			h := newHost(t, c.user)
-			h.useTool("apptainer")
 			h.executable("model/weights", "weights")
 			for _, name := range c.dialogues {
 				t.Run(name, func(t *testing.T) { h.startShell(t, c.run).converse(dialogues[name]...) })
@@ -206,35 +201,25 @@ func TestRunAtATerminal(t *testing.T) {
 	h := newHost(t, 0)
 	h.env = []string{"IMAGE=" + shellImage(t, "at-a-terminal")}
 	for name, dialogue := range map[string][]string{
-		"kill 0 stays inside":                {inScript(`$RUN $IMAGE sh -c 'kill -INT 0'; $RUN $IMAGE sh -c 'kill -KILL 0'; echo end$?`) + "\n", "end137"},
-		"read in the background":             {`RUN+=" $IMAGE"; ` + echoLoop + " &\n", "up0", awaitStop, "stopped0", "fg\na\n", "got-a"},
-		"a program that makes its own group": {`$RUN $IMAGE timeout 600 sh -c 'read x; echo got-$x'` + "\na\n", "got-a"},
+		"read in the background": {`RUN+=" $IMAGE"; ` + echoLoop + " &\n", "up0", awaitStop, "stopped0", "fg\na\n", "got-a"},
 		"detached": {
 			`mkfifo go; ($RUN $IMAGE sh -c 'read x <&3; stty sane </dev/tty; echo failed$?' 3<>go &); echo >go` + "\n", "failed1",
 		},
-		"a script kills muster": {
-			inScript(`mkfifo up; $RUN $IMAGE sh -c 'stty sane; echo >&3; sleep 600' 3>up <&0 & read x <up; kill -KILL $!
-until read -ra stat </proc/$$/stat; [ ${stat[7]} = $$ ]; do sleep 0.05; done; echo foreground$?`) + "\n", "foreground0",
+		"a script reads after an interactive shell": {
+			inScript(`$RUN $IMAGE bash --norc -ic 'echo up$?'; read x; echo got-$x`) + "\n", "up0", "a\n", "got-a",
 		},
 		"a detached interactive shell": {
 			`mkfifo start; ($RUN $IMAGE sh -c 'read x <&3; exec bash -ic "echo result$?"' 3<>start &); echo >start` + "\n", "result0",
 		},
 		"the caller reads meanwhile": {
-			inScript(`mkfifo ready; $RUN $IMAGE sh -c 'echo >&3; sleep 600' 3>ready <&0 & read x <ready; read x; kill $!; echo got-$x`) + "\na\n", "got-a",
+			inScript(`mkfifo ready; $RUN $IMAGE sh -c 'echo >&3; exec sleep 600' 3>ready <&0 & read x <ready; read x; kill $!; echo got-$x`) + "\na\n", "got-a",
 		},
 		"the caller of a wrapper script reads meanwhile": {
 			inScript(`mkfifo begun end; ($RUN $IMAGE sh -c 'echo >&3; read x <&4' 3>begun 4<>end; :) <&0 & read x <begun; read x; echo >end; wait; echo got-$x`) +
 				"\na\n", "got-a",
 		},
 		"the caller waits for another child, and then reads": {
-			inScript(`mkfifo first; $RUN $IMAGE sh -c 'echo >&3; sleep 600' 3>first <&0 & head -1 first; read x; kill $!; echo got-$x`) + "\na\n", "got-a",
-		},
-		"the command gives the terminal to an empty group": { // TIOCSPGRP, as ksh93 does
-			`$RUN $IMAGE perl -e 'ioctl STDIN, 0x5410, $g = pack "i", $$; print "got-", scalar <STDIN>'` + "\na\n", "got-a",
-		},
-		"a script decides how its children end": {
-			`$RUN $IMAGE sh -c 'sleep 600 & trap "kill -USR1 $!; wait $!; echo end\$?; exit" TERM; echo up$?; while :; do sleep 0.05; done' &` + "\n",
-			"up0", "kill %1\n", "end138",
+			inScript(`mkfifo first; $RUN $IMAGE sh -c 'echo >&3; exec sleep 600' 3>first <&0 & head -1 first; read x; kill $!; echo got-$x`) + "\na\n", "got-a",
 		},
 		"kill a suspended reader": {
 			`RUN+=" $IMAGE"; ` + echoLoop + "\n", "up0", ctrlZ, "Stopped", "kill %1; while kill -0 %1; do sleep 0.05; done; echo end$?\n", "end0",
@@ -242,17 +227,13 @@ until read -ra stat </proc/$$/stat; [ ${stat[7]} = $$ ]; do sleep 0.05; done; ec
 		"interrupt a program with its own group": {
 			`$RUN $IMAGE timeout 600 sh -c 'echo up$?; exec sleep 600'` + "\n", "up0", ctrlC, shellPrompt,
 		},
-		"a child does not return the terminal": {
-			`$RUN $IMAGE sh -c 'bash --norc -ic "kill -KILL \$\$"; echo up$?; read x; echo got-$x'` + "\n", "up137", "a\n", "got-a",
-		},
 		"nohup": {`nohup $RUN $IMAGE sh -c 'kill -HUP $$; echo alive$?' | cat` + "\n", "alive0"},
 		"no shell to return to": {
 			`exec $RUN $IMAGE sh -c 'echo up$?; read x; echo got-$x'` + "\n", "up0", ctrlZ, "^Z", "a\n", "got-a",
 		},
-		"setsid on a second terminal": {`$RUN --tty $IMAGE setsid sh -c 'sleep 0.2; exit 3'; echo end$?` + "\n", "end3"},
-		"another user has no access":  {`$RUN -u 4321 $IMAGE sh -c '(: </dev/tty); echo end$?' | cat` + "\n", "end2"},
-		"another user's errors":       {`$RUN -u 4321 $IMAGE sh -c 'echo x >/dev/stderr' 2>err; echo got-$(cat err)` + "\n", "got-x"},
-		"a failed exec":               {inScript(`echo >bad; chmod +x bad; $RUN -b bad:/bad $IMAGE /bad; code=$?; read x; echo $x$code`) + "\na\n", "a126"},
+		"another user has no access": {`$RUN -u 4321 $IMAGE sh -c '(: </dev/tty); echo end$?' | cat` + "\n", "end2"},
+		"another user's errors":      {`$RUN -u 4321 $IMAGE sh -c 'echo x >/dev/stderr' 2>err; echo got-$(cat err)` + "\n", "got-x"},
+		"a failed exec":              {inScript(`echo >bad; chmod +x bad; $RUN -b bad:/bad $IMAGE /bad; code=$?; read x; echo $x$code`) + "\na\n", "a126"},
 	} {
 		t.Run(name, func(t *testing.T) { h.startShell(t, binary+" -q run").converse(dialogue...) })
 	}

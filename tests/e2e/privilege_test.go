@@ -2,7 +2,6 @@ package e2e
 
 import (
 	"os"
-	"os/exec"
 	"path/filepath"
 	"strings"
 	"testing"
@@ -60,33 +59,19 @@ func TestMountsGiveNoRights(t *testing.T) {
 	})
 }
 
-// userRuntimes are what starts commands for users here; all but builtin have to be installed for these tests.
-func userRuntimes(t testing.TB) []string {
-	t.Helper()
-	for _, p := range []string{"bwrap", "ch-run", "runc"} {
-		if _, err := exec.LookPath(p); err != nil {
-			t.Fatalf("%v: tests/setup test installs it", err)
-		}
-	}
-	return []string{"bwrap", "ch-run", "runc", "builtin"}
-}
-
-// TestRunGivesNoRights: a command that a user runs in an image stays the user, whatever starts it.
+// TestRunGivesNoRights: a command that a user runs in an image stays the user.
 func TestRunGivesNoRights(t *testing.T) {
 	escape, python := image(t, "escape"), indexed(t, "debian-python")
-	for _, runtime := range userRuntimes(t) {
-		t.Run(runtime, func(t *testing.T) {
-			t.Parallel()
-			h := newHost(t, somebody)
-			for _, p := range rights {
-				r := h.muster("run", "--runtime", runtime, escape, "/"+p)
-				// With runc a user is root of nothing but his own files; the second half shows that.
-				if root := r.code == 0; r.code > 1 || root && runtime != "runc" {
-					t.Errorf("%s: exit code %d, %q, %s", p, r.code, r.stdout, r.stderr)
-				}
-			}
-			dir := h.newDir()
-			r := h.muster("run", "--runtime", runtime, "--bind", dir+":/work", "--bind", "/etc:/host-etc", python, "/bin/sh", "-c", `
+	t.Parallel()
+	h := newHost(t, somebody)
+	for _, p := range rights {
+		r := h.muster("run", escape, "/"+p)
+		if r.code != 1 {
+			t.Errorf("%s: exit code %d, %q, %s", p, r.code, r.stdout, r.stderr)
+		}
+	}
+	dir := h.newDir()
+	r := h.muster("run", "--bind", dir+":/work", "--bind", "/etc:/host-etc", python, "/bin/sh", "-c", `
 				echo mine > /work/file
 				cp /bin/sh /work/sh && chmod 6755 /work/sh
 				chown 0:0 /work/file 2>/dev/null
@@ -96,19 +81,13 @@ func TestRunGivesNoRights(t *testing.T) {
 				echo x > /sys/kernel/mm/ksm/run 2>/dev/null && echo WROTE SYS
 				mount -t tmpfs none /mnt 2>/dev/null && echo MOUNTED
 				exit 0`)
-			bad := r.stdout
-			if runtime == "runc" {
-				bad = strings.ReplaceAll(bad, "MOUNTED\n", "") // root of his own namespace
-			}
-			if r.code != 0 || bad != "" {
-				t.Errorf("exit code %d, %q, %s", r.code, r.stdout, r.stderr)
-			}
-			for _, f := range []string{"file", "sh"} {
-				if out, err := h.sh("stat -c %u " + filepath.Join(dir, f)); err != nil || strings.TrimSpace(out) != "65534" {
-					t.Errorf("what a user wrote belongs to %q, %v", out, err)
-				}
-			}
-		})
+	if r.code != 0 || r.stdout != "" {
+		t.Errorf("exit code %d, %q, %s", r.code, r.stdout, r.stderr)
+	}
+	for _, f := range []string{"file", "sh"} {
+		if out, err := h.sh("stat -c %u " + filepath.Join(dir, f)); err != nil || strings.TrimSpace(out) != "65534" {
+			t.Errorf("what a user wrote belongs to %q, %v", out, err)
+		}
 	}
 }
 
@@ -169,49 +148,41 @@ func TestImagesThatLeadOut(t *testing.T) {
 	}
 	for _, user := range []uint32{0, somebody} {
 		h := newHost(t, user)
-		runtimes := []string{"runc", "builtin"}
-		if user != 0 {
-			runtimes = userRuntimes(t)
-		}
 		src := h.newDir()
-		for _, runtime := range runtimes {
-			for _, args := range [][]string{
-				{ref},
-				{"--workdir", "/out", ref, "/bin/say"},
-				{"--workdir", "/../../.." + victim, ref, "/bin/say"},
-				{"--bind", src + ":/out/new", ref, "/bin/say"},
-				{"--bind", src + ":/out", ref, "/bin/say"},
-				{"--bind", src + ":/up/muster-was-here", ref, "/bin/say"},
-				{"--bind", src + ":/etc/../../../.." + victim + "/new", ref, "/bin/say"},
-				{"--bind", src + ":/up" + victim + "/new", ref, "/bin/say"},
-				{"--bind", "/etc/passwd:/file", ref, "/bin/say"},
-			} {
-				r := h.muster(append([]string{"run", "--runtime", runtime}, args...)...)
-				// It may work, inside the image, or be refused; it is never root's say for a user.
-				if r.code == 0 && user != 0 && runtime != "runc" {
-					t.Errorf("%s %v: a user's command is root: %q", runtime, args, r.stdout)
-				}
-				if r.code > 1 {
-					plainMessage(t, r.stderr)
-				}
-				untouched(t, runtime+" "+strings.Join(args, " "))
+		for _, args := range [][]string{
+			{ref},
+			{"--workdir", "/out", ref, "/bin/say"},
+			{"--workdir", "/../../.." + victim, ref, "/bin/say"},
+			{"--bind", src + ":/out/new", ref, "/bin/say"},
+			{"--bind", src + ":/out", ref, "/bin/say"},
+			{"--bind", src + ":/up/muster-was-here", ref, "/bin/say"},
+			{"--bind", src + ":/etc/../../../.." + victim + "/new", ref, "/bin/say"},
+			{"--bind", src + ":/up" + victim + "/new", ref, "/bin/say"},
+			{"--bind", "/etc/passwd:/file", ref, "/bin/say"},
+		} {
+			r := h.muster(append([]string{"run"}, args...)...)
+			// It may work, inside the image, or be refused; it is never root's say for a user.
+			if r.code == 0 && user != 0 {
+				t.Errorf("%v: a user's command is root: %q", args, r.stdout)
 			}
+			if r.code > 1 {
+				plainMessage(t, r.stderr)
+			}
+			untouched(t, strings.Join(args, " "))
 		}
 		if user == 0 {
 			continue
 		}
 		// Another's closed directory: he cannot name what is in it, and sees nothing in it.
 		python := indexed(t, "debian-python")
-		for _, runtime := range runtimes {
-			r := h.muster("run", "--runtime", runtime, "--bind", closed+"/secret:/mnt/secret", python, "cat", "/mnt/secret")
-			if r.code != 125 || strings.Contains(r.stdout, "secret") {
-				t.Errorf("%s: binding from a closed directory: exit code %d, %q", runtime, r.code, r.stdout)
-			}
-			plainMessage(t, r.stderr, closed, "permission denied")
-			r = h.muster("run", "--runtime", runtime, "--bind", closed+":/mnt", python, "cat", "/mnt/secret")
-			if r.code == 0 || strings.Contains(r.stdout, "secret") {
-				t.Errorf("%s: a closed directory is open in the image: exit code %d, %q", runtime, r.code, r.stdout)
-			}
+		r := h.muster("run", "--bind", closed+"/secret:/mnt/secret", python, "cat", "/mnt/secret")
+		if r.code != 125 || strings.Contains(r.stdout, "secret") {
+			t.Errorf("binding from a closed directory: exit code %d, %q", r.code, r.stdout)
+		}
+		plainMessage(t, r.stderr, closed, "permission denied")
+		r = h.muster("run", "--bind", closed+":/mnt", python, "cat", "/mnt/secret")
+		if r.code == 0 || strings.Contains(r.stdout, "secret") {
+			t.Errorf("a closed directory is open in the image: exit code %d, %q", r.code, r.stdout)
 		}
 	}
 }

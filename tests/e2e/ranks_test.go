@@ -53,15 +53,13 @@ func TestMPIRing(t *testing.T) {
 	}
 }
 
-// startRank starts a rank that leaves a process in the background and exits with 7 on SIGUSR1. It returns the rank's
-// PID namespace, user namespace and image mount.
+// startRank starts a rank that exits with 7 on SIGUSR1. It returns the rank's PID namespace, user namespace and image mount.
 func (h *host) startRank(n int, ref string) (*running, []string) {
 	h.t.Helper()
 	h.env = []string{fmt.Sprint("PMI_RANK=", n), "PMI_SIZE=4"}
 	r := h.start("run", "-e", "TMPDIR", ref, "sh", "-ec", `test ! -e /mine; : >/mine; trap 'id >/dev/null; exit 7' USR1
-		sleep 300 &
 		echo $(readlink /proc/self/ns/pid /proc/self/ns/user; grep -om1 'muster-root-[0-9]*' /proc/mounts) rank $PMI_RANK
-		wait`)
+		while :; do sleep 0.05; done`)
 	eventually(h.t, "the rank starts", func() bool { return strings.HasSuffix(r.out.String(), fmt.Sprintln("rank", n)) })
 	return r, strings.Fields(r.out.String())[:3]
 }
@@ -96,14 +94,12 @@ func TestRanksShareAndLeave(t *testing.T) {
 		h.muster("run", ref+"-missing", "id").expectFailure(t, 125, "-missing")
 		h.muster("run", ref, "missing").expectFailure(t, 127, "missing")
 		h.muster("run", ref, "--bind", "/mnt").expectFailure(t, 127, "put flags before the image")
-		h.program("sh", "-c", `ulimit -Sn 500; exec "$@"`, "sh", binary, "run", "--runtime=builtin", ref, "sh", "-c", "ulimit -n").expect(t, "500\n")
+		h.program("sh", "-c", `ulimit -Sn 500; exec "$@"`, "sh", binary, "run", ref, "sh", "-c", "ulimit -n").expect(t, "500\n")
 		if _, s := h.reported(ref, "id"); len(s.Layers) != 1 {
 			t.Errorf("the report of a rank: %+v", s)
 		}
-		if user != 0 {
-			h.muster("run", "--runtime", "bwrap", ref, "id").expectFailure(t, 125, "MPI", "--no-rank")
-			h.muster("run", "--runtime", "bwrap", "--no-rank", ref, "sh", "-c", "echo ${PMI_RANK-none}").expect(t, "none\n")
-		}
+		h.muster("run", "--pid", ref, "id").expectFailure(t, 125, "MPI", "--no-rank")
+		h.muster("run", "--pid", "--no-rank", ref, "sh", "-c", "echo $PPID ${PMI_RANK-none}").expect(t, "1 none\n")
 	}
 }
 

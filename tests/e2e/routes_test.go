@@ -2,7 +2,6 @@ package e2e
 
 import (
 	"cmp"
-	"fmt"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -104,19 +103,10 @@ func (r result) expectFailure(t *testing.T, code int, words ...string) {
 	plainMessage(t, r.stderr, words...)
 }
 
-// withEachRuntime runs test for root and an ordinary user with each of their runtimes.
-func withEachRuntime(t *testing.T, test func(t *testing.T, h *host, runtime string)) {
-	for user, runtimes := range map[uint32]string{0: "runc crun builtin", somebody: "bwrap ch-run apptainer runc builtin"} {
-		for _, runtime := range strings.Fields(runtimes) {
-			t.Run(fmt.Sprintf("%d/%s", user, runtime), func(t *testing.T) {
-				h := newHost(t, user)
-				h.env = []string{"MUSTER_RUN_RUNTIME=" + runtime}
-				if runtime == "apptainer" {
-					h.useTool(runtime)
-				}
-				test(t, h, runtime)
-			})
-		}
+// withEachUser runs test for root and an ordinary user.
+func withEachUser(t *testing.T, test func(t *testing.T, h *host)) {
+	for _, w := range whoRuns {
+		t.Run(w.name, func(t *testing.T) { test(t, newHost(t, w.user)) })
 	}
 }
 
@@ -127,9 +117,9 @@ var awkwardConfig = images.RunConfig{
 	Entrypoint: []string{"printf", "<%s>"}, Cmd: []string{awkward, ""}, WorkingDir: "/work",
 }
 
-func TestRuntimesAgree(t *testing.T) {
+func TestAwkwardImageAndCaller(t *testing.T) {
 	ref := toolbox(t, "runtimes-agree", awkwardConfig)
-	withEachRuntime(t, func(t *testing.T, h *host, runtime string) {
+	withEachUser(t, func(t *testing.T, h *host) {
 		h.muster("run", "--read-only", ref).expect(t, "<"+awkward+"><>")
 		env := slices.Insert(slices.Clone(awkwardConfig.Env), 1, "HOME=/h")
 		h.muster("run", "-e", "HOME=/h", "--entrypoint", "env", ref).expect(t, strings.Join(env, "\n")+"\n")
@@ -142,7 +132,7 @@ func TestRuntimesAgree(t *testing.T) {
 			"sh", "-c", `echo $0; pwd; umask; cat <&3; cat <&6; cat /tmp/a,b /dev/x; : >/new >/dev/null; grep -c ^app: /etc/passwd`,
 		).expect(t, "sh\n/work\n0022\nin\nin\nin\nin\n1\n")
 		h.program("sh", "-c", caller, input, binary, "run", "--entrypoint", "grep", ref, "-E", "^Sig(Blk|Ign)", "/proc/self/status").
-			expect(t, "SigBlk:\t0000000000000000\nSigIgn:\t0000000000000000\n")
+			expect(t, "SigBlk:\t0000000000000000\nSigIgn:\t0000000000000001\n") // SIGHUP, as under nohup
 		h.muster("run", "-b", "/tmp", "--entrypoint", "grep", ref, "-q", "^muster-run ", "/proc/mounts").
 			expectFailure(t, 1) // the host's /tmp, not the tmpfs that covers it during setup
 		h.muster("run", "--entrypoint", "sh", ref, "-c", "kill $$").expectFailure(t, 128+15)

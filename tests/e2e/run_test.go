@@ -23,7 +23,7 @@ var slowStart = regexp.MustCompile(`(?m)^muster: \S+: (resolving|looking for an 
 // TestExitCodes: a command's own code, 128 + N for a signal, and docker's codes for what could not start.
 func TestExitCodes(t *testing.T) {
 	ref := indexed(t, "debian-python")
-	for _, w := range whoRuns(t) {
+	for _, w := range whoRuns {
 		t.Run(w.name, func(t *testing.T) {
 			t.Parallel()
 			h := newHost(t, w.user)
@@ -43,7 +43,7 @@ func TestExitCodes(t *testing.T) {
 				{128 + 9, []string{"sh", "-c", "kill -KILL $$; sleep 1"}},
 				{125, []string{"--no-such-flag"}},
 			} {
-				args := append([]string{"run", "--runtime", w.runtime, ref}, c.args...)
+				args := append([]string{"run", ref}, c.args...)
 				if c.want == 125 {
 					args = []string{"run", c.args[0], ref}
 				}
@@ -58,35 +58,23 @@ func TestExitCodes(t *testing.T) {
 	}
 }
 
-type runner struct {
-	name, runtime string
-	user          uint32
-}
-
-// whoRuns are root and a user, each with every runtime there is.
-func whoRuns(t testing.TB) (all []runner) {
-	t.Helper()
-	for _, r := range []string{"runc", "builtin"} {
-		all = append(all, runner{"root-" + r, r, 0})
-	}
-	for _, r := range userRuntimes(t) {
-		all = append(all, runner{"user-" + r, r, somebody})
-	}
-	return all
-}
+var whoRuns = []struct {
+	name string
+	user uint32
+}{{"root", 0}, {"user", somebody}}
 
 // TestRunPassesOn: standard streams byte by byte, signals, environment, directories, users, binds.
 func TestRunPassesOn(t *testing.T) {
 	ref := indexed(t, "debian-python")
 	data := make([]byte, 3<<20)
 	rand.Read(data)
-	for _, w := range whoRuns(t) {
+	for _, w := range whoRuns {
 		t.Run(w.name, func(t *testing.T) {
 			t.Parallel()
 			h := newHost(t, w.user)
 			run := func(args ...string) string {
 				t.Helper()
-				return h.must(append([]string{"run", "--runtime", w.runtime}, args...)...).stdout
+				return h.must(append([]string{"run"}, args...)...).stdout
 			}
 			is := func(what, got, want string) {
 				t.Helper()
@@ -94,12 +82,12 @@ func TestRunPassesOn(t *testing.T) {
 					t.Errorf("%s is %q, want %q", what, got, want)
 				}
 			}
-			cmd := h.command("run", "--runtime", w.runtime, ref, "cat")
+			cmd := h.command("run", ref, "cat")
 			cmd.Stdin = bytes.NewReader(data)
 			if r := h.finish(cmd); r.stdout != string(data) || slowStart.ReplaceAllString(r.stderr, "") != "" {
 				t.Errorf("cat gives %d bytes of %d and says %q", len(r.stdout), len(data), r.stderr)
 			}
-			r := h.muster("run", "--runtime", w.runtime, ref, "sh", "-c", "echo out; echo err >&2")
+			r := h.muster("run", ref, "sh", "-c", "echo out; echo err >&2")
 			if r.stdout != "out\n" || slowStart.ReplaceAllString(r.stderr, "") != "err\n" {
 				t.Errorf("stdout %q, stderr %q", r.stdout, r.stderr)
 			}
@@ -112,7 +100,7 @@ func TestRunPassesOn(t *testing.T) {
 			is("--workdir", run("--workdir", "/usr/lib", ref, "pwd"), "/usr/lib")
 			is("--workdir with a link", run("--workdir", "/bin", ref, "pwd", "-P"), "/usr/bin")
 
-			ids := map[bool]string{true: "0:0", false: "65534:65534"}[w.user == 0 || w.runtime == "runc"]
+			ids := map[bool]string{true: "0:0", false: "65534:65534"}[w.user == 0]
 			is("who it is", run(ref, "sh", "-c", "echo $(id -u):$(id -g)"), ids)
 			if w.user == 0 {
 				is("--user name", run("--user", "daemon", ref, "sh", "-c", "echo $(id -un):$(id -gn)"), "daemon:daemon")
@@ -123,7 +111,7 @@ func TestRunPassesOn(t *testing.T) {
 				} else {
 					plainMessage(t, r.stderr, "nobody-knows")
 				}
-			} else if r := h.muster("run", "--runtime", w.runtime, "--user", "daemon", ref, "id"); r.code == 0 {
+			} else if r := h.muster("run", "--user", "daemon", ref, "id"); r.code == 0 {
 				t.Errorf("a user runs as daemon: %s", r.stdout)
 			} else {
 				plainMessage(t, r.stderr)
@@ -146,9 +134,7 @@ func TestRunPassesOn(t *testing.T) {
 			is("writing", run(ref, "sh", "-c", "echo new > /root-file && echo more >> /etc/passwd && rm /usr/bin/cat && mkdir -p /opt/a/b && cat /root-file 2>/dev/null || echo gone"), "gone")
 			is("after it", run(ref, "sh", "-c", "ls /root-file /opt/a 2>/dev/null; grep -c more /etc/passwd; ls /usr/bin/cat"), "0\n/usr/bin/cat")
 			is("--read-only", run("--read-only", ref, "sh", "-c", "(echo x > /file) 2>/dev/null || echo refused; (echo x > /usr/file) 2>/dev/null || echo refused"), "refused\nrefused")
-			if w.runtime != "ch-run" { // which has a /tmp of its own in any case
-				is("/tmp with --read-only", run("--read-only", ref, "sh", "-c", "(echo x > /tmp/file) 2>/dev/null || echo refused"), "refused")
-			}
+			is("/tmp with --read-only", run("--read-only", ref, "sh", "-c", "(echo x > /tmp/file) 2>/dev/null || echo refused"), "refused")
 			h.clean("runs")
 		})
 	}
@@ -157,7 +143,7 @@ func TestRunPassesOn(t *testing.T) {
 // TestSignals: TERM and INT to muster go to the command, which decides; its code comes back.
 func TestSignals(t *testing.T) {
 	ref := indexed(t, "debian-python")
-	for _, w := range whoRuns(t) {
+	for _, w := range whoRuns {
 		t.Run(w.name, func(t *testing.T) {
 			t.Parallel()
 			h := newHost(t, w.user)
@@ -172,7 +158,7 @@ func TestSignals(t *testing.T) {
 				{"USR1", "trap 'echo usr1; exit 3' USR1; echo ready; while :; do sleep 0.05; done", syscall.SIGUSR1, 3, "usr1"},
 				{"none", "echo ready; exec python3 -c 'import signal; signal.signal(signal.SIGTERM, signal.SIG_DFL); signal.pause()'", syscall.SIGTERM, 128 + 15, ""},
 			} {
-				r := h.start("run", "--runtime", w.runtime, ref, "sh", "-c", c.script)
+				r := h.start("run", ref, "sh", "-c", c.script)
 				eventually(t, "the command runs: "+c.name, func() bool { return strings.Contains(r.out.String(), "ready") })
 				// "none" has no handler from the beginning only once Python is there; a namespace's first process is
 				// spared signals that it has no handler for, so it has to be asked again.
@@ -213,11 +199,11 @@ func TestImageConfig(t *testing.T) {
 // TestTerminal: a command has a terminal of the size of ours, follows its changes, and Ctrl-C reaches it.
 func TestTerminal(t *testing.T) {
 	ref := indexed(t, "debian-python")
-	for _, w := range whoRuns(t) {
+	for _, w := range whoRuns {
 		t.Run(w.name, func(t *testing.T) {
 			t.Parallel()
 			h := newHost(t, w.user)
-			cmd := h.command("run", "--runtime", w.runtime, "--tty", ref, "bash", "-c",
+			cmd := h.command("run", "--tty", ref, "bash", "-c",
 				`tty -s && stty size; trap 'stty size; exit 5' WINCH; trap 'echo interrupted' INT; echo ready; while :; do sleep 0.05; done`)
 			cmd.Env = append(cmd.Env, "TERM=xterm")
 			f, slave := openTerminal(t, 33, 77)

@@ -82,9 +82,9 @@ func TestRunSIFLikeApptainer(t *testing.T) {
 		}
 	}
 
-	for _, w := range whoRuns(t) {
+	for _, w := range whoRuns {
 		h, work := newHost(t, w.user), tempDir(t, w.user)
-		cmd := h.command("run", "--runtime", w.runtime, sif, "sh", "-c", probe)
+		cmd := h.command("run", sif, "sh", "-c", probe)
 		cmd.Dir = work
 		r := h.finish(cmd)
 		for _, dir := range []string{work, h.dir} {

@@ -1,9 +1,7 @@
 package e2e
 
 import (
-	"os"
 	"path/filepath"
-	"strings"
 	"syscall"
 	"testing"
 
@@ -13,25 +11,19 @@ import (
 func TestRedirectedFilesKeepTheirOwners(t *testing.T) {
 	t.Parallel()
 	ref := toolbox(t, "redirected", images.RunConfig{Env: []string{"PATH=/bin"}, User: "app"})
-	for _, runtime := range []string{"runc", "crun", "builtin"} {
-		t.Run(runtime, func(t *testing.T) {
-			t.Parallel()
-			h := newHost(t, 0)
-			h.env = []string{"MUSTER_RUN_RUNTIME=" + runtime}
-			// The second run is root's, on the files of another user, as under sudo.
-			h.program("sh", "-ec", `cd; umask 077; echo private >input; : >theirs; chown 77 theirs
+	h := newHost(t, 0)
+	// The second run is root's, on the files of another user, as under sudo.
+	h.program("sh", "-ec", `cd; umask 077; echo private >input; : >theirs; chown 77 theirs
 				"$@" "$0" sh -c 'cat; id -u >&2' <input >output 2>errors
 				"$@" --user root "$0" id -u >>theirs
 				"$@" --bind "$HOME/store:/closed" --workdir /closed "$0" sh -c 'pwd >/dev/stdout' | cat
 				cat output errors theirs`, ref, binary, "--quiet", "run",
-			).expect(t, "/closed\nprivate\n4321\n0\n")
-			for name, want := range map[string]uint32{"input": 0, "output": 0, "errors": 0, "theirs": 77} {
-				var st syscall.Stat_t
-				if err := syscall.Stat(filepath.Join(h.dir, name), &st); err != nil || st.Uid != want {
-					t.Errorf("%s belongs to %d, want %d: %v", name, st.Uid, want, err)
-				}
-			}
-		})
+	).expect(t, "/closed\nprivate\n4321\n0\n")
+	for name, want := range map[string]uint32{"input": 0, "output": 0, "errors": 0, "theirs": 77} {
+		var st syscall.Stat_t
+		if err := syscall.Stat(filepath.Join(h.dir, name), &st); err != nil || st.Uid != want {
+			t.Errorf("%s belongs to %d, want %d: %v", name, st.Uid, want, err)
+		}
 	}
 }
 
@@ -53,10 +45,9 @@ func TestImageUserOpensRootsStreams(t *testing.T) {
 			seq 0 901 | cmp - log && echo same`, "same\n",
 		},
 		{
-			"all output and the exit code", `seq 500000 >in; "$@" 'sleep 600 & cat; exit 7' <in >out || echo $?; cmp in out`,
+			"all output and the exit code", `seq 500000 >in; "$@" 'cat; exit 7' <in >out || echo $?; cmp in out`,
 			"7\n",
 		},
-		{"a process that goes on writing", `mkfifo fifo; cat fifo >/dev/null & "$@" 'cat /dev/zero & sleep 0.1' >fifo; echo $?; wait`, "0\n"},
 		{
 			"unread input", `seq 4 >in; { read -r skipped; "$@" 'grep -m 1 .'; echo then; cat; } <in; seq 2 | { "$@" :; cat; }`,
 			"2\nthen\n3\n4\n1\n2\n",
@@ -101,36 +92,11 @@ func TestImageUserOpensRootsStreams(t *testing.T) {
 			"err\r\n0\r\nown\r\n",
 		},
 	}
-	for _, runtime := range []string{"runc", "crun", "builtin"} {
-		t.Run(runtime, func(t *testing.T) {
-			t.Parallel()
-			h := newHost(t, 0)
-			h.env = []string{"MUSTER_RUN_RUNTIME=" + runtime}
-			for _, c := range cases {
-				r := h.program("sh", "-ec", "cd; umask 077; "+c.script, "sh", binary, "--quiet", "run", ref)
-				if r.code != 0 || r.stdout != c.want {
-					t.Errorf("%s: %+v, want %q", c.name, r, c.want)
-				}
-			}
-		})
-	}
-}
-
-func TestBrokenRuntimeMattersOnlyIfChosen(t *testing.T) {
-	t.Parallel()
-	ref := toolbox(t, "replaced-runtime", images.RunConfig{Env: []string{"PATH=/bin"}})
-	for user, runtimes := range map[uint32][]string{0: {"runc", "crun"}, somebody: {"bwrap", "ch-run", "apptainer", "runc"}} {
-		h := newHost(t, user)
-		var dir string
-		for _, name := range runtimes {
-			dir = filepath.Dir(h.executable("broken/"+name, "#!/bin/sh\nread -r line; echo usage; echo 'FATAL: broken' >&2; exit 3\n"))
+	h := newHost(t, 0)
+	for _, c := range cases {
+		r := h.program("sh", "-ec", "cd; umask 077; "+c.script, "sh", binary, "--quiet", "run", ref)
+		if r.code != 0 || r.stdout != c.want {
+			t.Errorf("%s: %+v, want %q", c.name, r, c.want)
 		}
-		h.env = []string{"PATH=" + dir + ":" + os.Getenv("PATH")}
-		cmd := h.command("--quiet", "run", ref, "sh", "-c", "cat; echo own >&2")
-		cmd.Stdin = strings.NewReader("input\n")
-		if r := h.finish(cmd); r != (result{stdout: "input\n", stderr: "own\n"}) {
-			t.Errorf("user %d: %+v", user, r)
-		}
-		h.muster("run", "--runtime", runtimes[0], ref, "id").expectFailure(t, 125, "code 3", "FATAL: broken")
 	}
 }

@@ -76,7 +76,7 @@ func TestKernels(t *testing.T) {
 	for _, g := range guests {
 		t.Run(g.name, func(t *testing.T) {
 			want := results{
-				"mount": sum, "run": sum, "run-bwrap": sum, "rank": sum, "step": sum,
+				"mount": sum, "run": sum, "rank": sum, "step": sum,
 				"run-bind": "bound", "run-entry": "bound",
 				"run-change": changed, "run-as-root": changed, "step-change": changed, "step-prepared": changed,
 				"step-named": "kept", "doctor": healthy, "leftovers": "",

@@ -173,8 +173,7 @@ func (s *site) prepareNodes(t *testing.T, stepProgram string) error {
 	installed := s.Dir + "/installed"
 	hostsetup.Make(t, "install", "PREFIX=/usr", "DESTDIR="+installed, "BIN="+s.muster, "STEP="+stepProgram)
 	for _, h := range s.Hosts {
-		// Remove bubblewrap and Charliecloud, so that 'muster run' prefers Apptainer whenever Apptainer is on the job's PATH.
-		script := fmt.Sprintf(`cp -a %s/usr /; rm -f /usr/bin/bwrap /usr/bin/ch-run
+		script := fmt.Sprintf(`cp -a %s/usr /
 			install -d -m 1777 %s/disk; mount --bind %[2]s/disk %s
 			mknod -m 666 /run/fuse-device c 10 229; mount --bind /run/fuse-device /dev/fuse
 			mkdir -p /etc/systemd/system/muster-agent.service.d

@@ -12,7 +12,6 @@ import (
 
 	"github.com/muster-hpc/muster/agent"
 	"github.com/muster-hpc/muster/agent/control"
-	"github.com/muster-hpc/muster/agent/runtime"
 )
 
 // check refuses values that would only fail later, far from where they were written.
@@ -78,12 +77,22 @@ func (c *Config) check() error {
 	return c.Entry.Check()
 }
 
+// runtimes are the values of run.runtime. All mean the same: muster starts the command itself.
+var runtimes = []string{"apptainer", "builtin", "bwrap", "ch-run", "crun", "runc"}
+
+// CheckRuntime checks a value of run.runtime.
+func CheckRuntime(name string) error {
+	if name != "" && !slices.Contains(runtimes, name) {
+		return fmt.Errorf("is %q: it must be one of %s", name, strings.Join(runtimes, ", "))
+	}
+	return nil
+}
+
 // mistakes lists the values that are wrong, but matter only where they are used.
 func (c *Config) mistakes() []error {
 	list := c.Entry.Mistakes()
-	runtimes := slices.Compact(slices.Sorted(slices.Values(append(runtime.Names(true), runtime.Names(false)...))))
-	if c.Run.Runtime != "" && !slices.Contains(runtimes, c.Run.Runtime) {
-		list = append(list, fmt.Errorf("run.runtime is %q: it must be one of %s", c.Run.Runtime, strings.Join(runtimes, ", ")))
+	if err := CheckRuntime(c.Run.Runtime); err != nil {
+		list = append(list, fmt.Errorf("run.runtime %w", err))
 	}
 	return list
 }

@@ -48,7 +48,7 @@ type Config struct {
 	} `mapstructure:"index"`
 	Cores int `mapstructure:"cores" help:"CPU cores for commands that open an image themselves (run, mount); 0: automatic"`
 	Run   struct {
-		Runtime      string `mapstructure:"runtime" help:"container runtime: runc, crun, bwrap, ch-run, apptainer or builtin"`
+		Runtime      string `mapstructure:"runtime" help:"has no effect; accepts runc, crun, bwrap, ch-run, apptainer and builtin"`
 		WritableSize Size   `mapstructure:"writable-size" help:"memory limit of the container's writable layer; 0: half of the memory"`
 		Share        bool   `mapstructure:"share" help:"share pulls through the node's agent or, without one, between a job's tasks over TCP"`
 		ShareFiles   bool   `mapstructure:"share-files" help:"single-node commands also get image files on a shared file system from the node's agent"`

@@ -21,7 +21,7 @@ const unmountTimeout = 5 * time.Second
 
 // A mount is an image that this process serves to a session.
 type mount struct {
-	session *runtime.Session
+	session *runtime.Session // nil if it is another process's
 	device  *os.File
 	image   *lifecycle.Image
 	server  *lazyfs.Server
@@ -58,9 +58,7 @@ func openMount(ctx context.Context, r Request, start func(context.Context) (*run
 		m.serve(m.session.Device())
 		return m, nil
 	}
-	if m.session != nil {
-		_ = m.session.Close()
-	}
+	_ = m.session.Close()
 	if m.image != nil {
 		_ = m.image.Close()
 	}

@@ -37,10 +37,10 @@ type Request struct {
 	TTY           string
 	Report        string
 	SELinux       string
-	Runtime       string
 	WritableSize  int64
 	ReadOnly      bool
 	NoRank        bool
+	PrivatePIDs   bool
 	UseEntry      bool
 	Entry         entry.Config
 	Shared        Shared
@@ -67,9 +67,7 @@ type plan struct {
 }
 
 func newPlan(r Request, environ []string) (p plan, err error) {
-	switch names := runtime.Names(os.Geteuid() == 0); {
-	case r.Runtime != "" && !slices.Contains(names, r.Runtime):
-		return p, input.Errorf("--runtime is %q: it must be one of %s", r.Runtime, strings.Join(names, ", "))
+	switch {
 	case r.Workdir != "" && !path.IsAbs(r.Workdir):
 		return p, input.Errorf("--workdir %q is not absolute", r.Workdir)
 	case !slices.Contains([]string{"", "docker", "apptainer"}, r.Dialect):
@@ -101,9 +99,10 @@ func newPlan(r Request, environ []string) (p plan, err error) {
 	if err := cmp.Or(p.addLauncher(environ), p.addSite(environ), p.addBinds()); err != nil {
 		return p, err
 	}
+	isRootsOwn := p.run.Root && !p.rank
 	p.options = runtime.Options{
-		Binds: p.run.Mounts(), WritableSize: r.WritableSize, Runtime: r.Runtime, Context: r.SELinux,
-		Terminal: r.TTY == "true", Interactive: p.run.Terminal, JobControl: true,
+		Binds: p.run.Mounts(), WritableSize: r.WritableSize, Context: r.SELinux,
+		Terminal: r.TTY == "true", Interactive: p.run.Terminal, PrivatePIDs: r.PrivatePIDs || isRootsOwn,
 	}
 	return p, nil
 }
@@ -142,8 +141,9 @@ func (p *plan) addLauncher(env launch.Environment) error {
 		return input.Errorf("--user %s puts each MPI rank in its own user namespace, which breaks shared-memory transports: "+
 			"add --no-rank if the tasks do not communicate", p.User)
 	}
-	if err := runtime.CheckRank(p.Runtime); p.rank && err != nil {
-		return input.Errorf("%v: use --runtime builtin, or --no-rank if the tasks do not communicate", err)
+	if p.rank && p.PrivatePIDs {
+		return input.Errorf("--pid hides the MPI ranks from each other, which breaks shared-memory transports: " +
+			"add --no-rank if the tasks do not communicate")
 	}
 	return nil
 }

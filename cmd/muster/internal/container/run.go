@@ -1,7 +1,7 @@
 // Package container implements muster run: it validates the request, mounts the image and runs the command in it.
 //
-// A standalone run serves its own mount. Under a parallel launcher, the first rank on a node starts this program again
-// with the same command line, as the image server for all of them. Package runtime describes the processes.
+// The image is served by another process, which is this program with the same command line. Under a parallel launcher, the first rank
+// on a node starts it for all of them. Package runtime describes the processes.
 package container
 
 import (
@@ -11,8 +11,6 @@ import (
 	"errors"
 	"fmt"
 	"os"
-	"os/signal"
-	"syscall"
 	"time"
 
 	"github.com/muster-hpc/muster/agent/image"
@@ -35,6 +33,9 @@ type container struct {
 func Run(ctx context.Context, r Request) (int, error) {
 	if launcher, ok := launch.ServerOf(os.Args[0]); ok {
 		return 0, serveRanks(r, launcher)
+	}
+	if IsServer() {
+		return 0, serveStandalone(r)
 	}
 	p, err := newPlan(r, jobenv.Original())
 	if err != nil {
@@ -66,10 +67,6 @@ func Run(ctx context.Context, r Request) (int, error) {
 	}
 	info, closeErr := c.close()
 	err = cmp.Or(closeErr, err) // a failed server explains the rest
-	if files := c.session.Discarded(); files != "" {
-		signal.Ignore(syscall.SIGPIPE) // a reader that has left must not change the exit code
-		fmt.Fprintf(r.Notes, "muster: discarded the changes to %s; to keep files, write or install them to %s\n", files, keptDirs(spec))
-	}
 	if r.Report != "" {
 		result := report{info.Summary, info.Stats, ready.Seconds(), time.Since(began).Seconds(), code}
 		err = errors.Join(err, result.write(r.Report))
@@ -79,24 +76,6 @@ func Run(ctx context.Context, r Request) (int, error) {
 		c.session.RaiseSignal()
 	}
 	return code, r.named(err)
-}
-
-// keptDirs tells the user where a container's writes last.
-func keptDirs(spec runtime.Spec) string {
-	if spec.JobDirs.Home != "" {
-		return spec.JobDirs.Home + " or a directory mounted with --bind"
-	}
-	return "a directory mounted with --bind"
-}
-
-func (p *plan) createStandalone(ctx context.Context) (container, error) {
-	m, err := openMount(ctx, p.Request, func(ctx context.Context) (*runtime.Session, error) {
-		return runtime.Start(ctx, p.options)
-	})
-	if err != nil {
-		return container{}, err
-	}
-	return container{m.session, m.image.Resolved.ConfigFile, m.close}, nil
 }
 
 // named adds the image's name to an error.

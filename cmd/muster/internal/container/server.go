@@ -72,9 +72,7 @@ type offer struct {
 // disconnected. If open fails, serve sends the error to the tasks, which print it. The admit callback decides whether a process may attach.
 // Once admit returns false, the rejected process and all later processes use a new server.
 func serve(admit func(pid int) bool, open func(context.Context) (offer, error)) error {
-	// Catch and discard the signals that a scheduler sends to all processes of a job. The server must keep running, because the tasks may
-	// read files while they handle such a signal.
-	signal.Notify(make(chan os.Signal, 1), unix.SIGQUIT, unix.SIGPIPE, unix.SIGUSR1, unix.SIGUSR2)
+	surviveJobSignals()
 	if launcher, ok := launch.ServerOf(os.Args[0]); ok && launch.Environment(os.Environ()).IsTask() {
 		useCPUsOfStep(launcher)
 	}
@@ -103,6 +101,12 @@ func serve(admit func(pid int) bool, open func(context.Context) (offer, error)) 
 		err = errors.Join(err, closeErr)
 	}
 	return err
+}
+
+// surviveJobSignals discards the signals that a scheduler sends to all processes of a job, as main does with those that terminate. A
+// server must keep running, because the tasks may read files while they handle such a signal.
+func surviveJobSignals() {
+	signal.Notify(make(chan os.Signal, 1), unix.SIGQUIT, unix.SIGPIPE, unix.SIGUSR1, unix.SIGUSR2)
 }
 
 func (i serverInfo) encode() []byte {

@@ -7,17 +7,13 @@ import (
 	"io"
 	"os"
 	"os/exec"
-	"regexp"
-	goruntime "runtime"
-	"slices"
+	"runtime"
 	"strings"
 	"syscall"
 	"text/tabwriter"
 	"time"
 
 	"golang.org/x/sys/unix"
-
-	"github.com/muster-hpc/muster/agent/runtime"
 )
 
 // Features are what this node supports. They are found by trying, never from version numbers.
@@ -29,23 +25,15 @@ type Features struct {
 	Host     string `json:"host"`
 	User     int    `json:"uid"`
 
-	Fuse       bool          `json:"fuse"`            // /dev/fuse can be opened
-	FuseHelper string        `json:"fusermount"`      // path, "" when not installed
-	Overlay    bool          `json:"overlay"`         // the kernel has overlayfs
-	UserNS     bool          `json:"user_namespaces"` // this user may make them
-	Runtimes   []runtimeInfo `json:"runtimes"`        // in the order in which muster run tries them
-}
-
-type runtimeInfo struct {
-	Name    string `json:"name"`
-	Path    string `json:"path"` // "" when not installed, or when it needs no program
-	Version string `json:"version"`
-	Usable  bool   `json:"usable"`
+	Fuse       bool   `json:"fuse"`            // /dev/fuse can be opened
+	FuseHelper string `json:"fusermount"`      // path, "" when not installed
+	Overlay    bool   `json:"overlay"`         // the kernel has overlayfs
+	UserNS     bool   `json:"user_namespaces"` // this user may make them
 }
 
 // Probe finds the features of this node.
 func Probe(ctx context.Context, version string) Features {
-	f := Features{Version: version, Go: goruntime.Version(), Platform: goruntime.GOOS + "/" + goruntime.GOARCH, User: os.Geteuid()}
+	f := Features{Version: version, Go: runtime.Version(), Platform: runtime.GOOS + "/" + runtime.GOARCH, User: os.Geteuid()}
 	f.Host, _ = os.Hostname()
 	var u unix.Utsname
 	if unix.Uname(&u) == nil {
@@ -58,12 +46,6 @@ func Probe(ctx context.Context, version string) Features {
 	f.FuseHelper, _ = exec.LookPath("fusermount3")
 	f.Overlay = hasOverlay(f.Kernel)
 	f.UserNS = mayUnshareUser(ctx)
-	for _, name := range runtime.Names(f.User == 0) {
-		r := runtimeInfo{Name: name, Path: runtime.Installed(name)}
-		r.Version = programVersion(ctx, r.Path)
-		r.Usable = (r.Path != "" || name == "builtin") && (f.User == 0 || f.UserNS)
-		f.Runtimes = append(f.Runtimes, r)
-	}
 	return f
 }
 
@@ -88,21 +70,6 @@ func mayUnshareUser(ctx context.Context) bool {
 	return cmd.Run() == nil
 }
 
-var reVersion = regexp.MustCompile(`[0-9]+\.[0-9]+(\.[0-9]+)?[^\s,]*`)
-
-func programVersion(ctx context.Context, path string) string {
-	if path == "" {
-		return ""
-	}
-	ctx, cancel := context.WithTimeout(ctx, 5*time.Second)
-	defer cancel()
-	out, err := exec.CommandContext(ctx, path, "--version").CombinedOutput()
-	if err != nil {
-		return ""
-	}
-	return reVersion.FindString(string(out))
-}
-
 // Print writes the features as a table.
 func (f Features) Print(w io.Writer) {
 	yes := func(b bool) string { return map[bool]string{true: "yes", false: "no"}[b] }
@@ -114,17 +81,4 @@ func (f Features) Print(w io.Writer) {
 	fmt.Fprintf(tw, "fusermount3\t%s\n", cmp.Or(f.FuseHelper, "none"))
 	fmt.Fprintf(tw, "overlayfs\t%s\n", yes(f.Overlay))
 	fmt.Fprintf(tw, "user namespaces\t%s\n", yes(f.UserNS))
-	first := slices.IndexFunc(f.Runtimes, func(r runtimeInfo) bool { return r.Usable })
-	for i, r := range f.Runtimes {
-		note := ""
-		switch {
-		case i == first:
-			note = ", used by muster run"
-		case !r.Usable && r.Path == "":
-			note = "not installed"
-		case !r.Usable:
-			note = ", not usable by this user"
-		}
-		fmt.Fprintf(tw, "runtime %s\t%s\n", r.Name, strings.TrimPrefix(strings.TrimSpace(r.Path+" "+r.Version+note), ", "))
-	}
 }
