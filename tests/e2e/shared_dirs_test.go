@@ -32,9 +32,9 @@ func (u apptainerUser) expectShared(script string, want ...string) {
 func TestRunNamesTheLimitOnOpenFiles(t *testing.T) {
 	newApptainerUser(t).expectShared(`
 		unset MUSTER_SHARED_DIRS; ulimit -n 512
-		run() { $MUSTER run --entrypoint sh $IMAGE -c : 2>&1 | grep -o 'limit of 512 open files' | uniq; }
+		run() { $MUSTER run --entrypoint sh $IMAGE -c 'echo started' 2>&1 | grep -o -e started -e 'limit of 512 open files' | uniq; }
 		run 507</dev/null; run 510</dev/null`,
-		"limit of 512 open files", "limit of 512 open files")
+		"started", "limit of 512 open files")
 }
 
 func TestPipDoesNotFallBackFromASharedEnvironment(t *testing.T) {
