@@ -35,6 +35,7 @@ type MemberOptions struct {
 	ExitCode func(error) int
 	Log      *slog.Logger
 
+	TrustAttached bool
 	IndexLocation origin.IndexLocation // a member only reads it
 	Approve       func(ctx context.Context, img origin.Image, uid uint32) error
 }
@@ -49,7 +50,7 @@ func Join(o MemberOptions) (*Member, error) {
 	var err error
 	m.swarm, err = newSwarm(Options{
 		Name: o.Name, Listen: []string{o.Listen}, Network: o.Network, Store: o.Store, Repository: o.Repository,
-		SpanSize: o.SpanSize, NoIndex: o.NoIndex, Tool: o.Tool, ExitCode: o.ExitCode, Log: o.Log,
+		SpanSize: o.SpanSize, NoIndex: o.NoIndex, TrustAttached: o.TrustAttached, Tool: o.Tool, ExitCode: o.ExitCode, Log: o.Log,
 		Approve: o.Approve, Trust: o.Trust, Patience: cmp.Or(o.Patience, policy.DefaultPatience), IndexLocation: o.IndexLocation,
 	}, memberBlobs{m})
 	if err != nil {

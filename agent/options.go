@@ -52,6 +52,8 @@ type Options struct {
 	NoIndex  bool  // ignore indexes attached to images
 	Trust    Trust // TrustTwo by default
 	Push     bool  // attach built indexes to the image in its registry
+	// TrustAttached uses attached indexes also for images that are named by their digest or approved by the policy.
+	TrustAttached bool
 	// IndexLocation has the indexes and startup profiles that outlive the nodes. The agent reads and writes it. May be nil.
 	IndexLocation origin.IndexLocation
 	Tool          string
@@ -171,6 +173,7 @@ func newSwarm(o Options, blobs peer.Source) (*swarm.Swarm, error) {
 		MayStageOn: o.MayStageOn, JobRuns: o.JobRuns, Seed: o.Seed, Scheduler: o.Scheduler, Group: o.Group,
 		SpanSize: o.SpanSize, NoIndex: o.NoIndex, Push: o.Push, Trust: indexer.Trust(o.Trust), Tool: o.Tool,
 		IndexLocation: o.IndexLocation,
+		TrustAttached: o.TrustAttached,
 		TrimUserCache: o.TrimUserCache,
 		PrestageRoom:  func(bytes int64) error { return containerd.MakeRoom(o.Store, o.DiskLimit, bytes) },
 		FetchOn:       o.FetchOn, ServeOthers: o.ServeOthers, BusyCPU: o.BusyCPU, BusyBandwidth: o.BusyBandwidth,

@@ -49,6 +49,9 @@ index:
   # Which layer indexes are cached for later jobs: builder (any peer's), two (confirmed by a second node) or self (each
   # node builds its own). See docs/admin/security.md.
   trust: two
+  # Use an attached index also for an image that is named by its digest or approved by policy.command. Whoever can push to
+  # its repository then decides what the image shows.
+  trust-attached: false
   # A directory on a shared file system, or REGISTRY/REPOSITORY, that keeps the indexes and startup profiles of any
   # image, so that a cluster with empty caches starts lazily. Commands write to it, and so do agents, with the
   # credentials of agent.auth-file or of kubelet's providers. Whoever can write there decides what the images show.

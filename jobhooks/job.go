@@ -26,6 +26,7 @@ type Job struct {
 	Restarts  int           // how often the job was queued again
 	Array     string        // the array that it is one of: all of them are to have the same image
 	Revision  string        // distinguishes versions of an image file within the job
+	FromTag   bool          `json:",omitempty"` // Image has a digest only because a step has pinned its tag
 }
 
 // Stage is the job's name at the agents: epilogs, which know the ID only, find it again.

@@ -32,12 +32,20 @@ func (e explainer) unindexed() string {
 // failedLookup begins the HostState.Fallback of a start that could not find out whether its image has an index.
 const failedLookup = "the lookup of an index"
 
+// PushIndex tells how to give an image an index in its registry. A digest does not cover an index that is merely attached.
+func PushIndex(image string) string {
+	if strings.Contains(image, "@") {
+		return fmt.Sprintf("run 'muster index push --soci-v2-tag TAG %s' once and name the digest that it prints", shellWord(image))
+	}
+	return fmt.Sprintf("run 'muster index push %s' once", shellWord(image))
+}
+
 func (e explainer) withoutIndex(image string, seconds float64) Delay {
 	const effect = ", so its layers had to be downloaded before it could be mounted"
 	d := Delay{
 		Kind: causeNoIndex, Cause: "the image has no usable layer index" + effect,
-		Remedy: fmt.Sprintf("run 'muster index push %s' once, so that jobs start before the download ends; without push access, "+
-			"later jobs get the index if index.location is set; otherwise %s", shellWord(image), e.by.prestage(image)),
+		Remedy: fmt.Sprintf("%s, so that jobs start before the download ends; without push access, "+
+			"later jobs get the index if index.location is set; otherwise %s", PushIndex(image), e.by.prestage(image)),
 	}
 	limit, found := e.bottleneck(seconds)
 	isTooLong := !found && e.outlastsItsWork(seconds)

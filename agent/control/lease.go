@@ -35,6 +35,8 @@ type LeasedImage struct {
 	// Indexes names the packed index of each layer that has one. See ReadRequest.Index.
 	Indexes map[ztoc.Digest]ztoc.BlobRef `json:"indexes"`
 	Profile []byte                       `json:"profile,omitempty"`
+	// IndexTrust is the image.IndexTrust that Indexes and Reuse satisfy.
+	IndexTrust int `json:"indexTrust,omitempty"`
 	// Reuse says which files are read from other layers, whose indexes are in Indexes too. Its encoding is internal.
 	Reuse []byte `json:"reuse,omitempty"`
 	// Offline is as in image.Image. Of a job's nodes, only the one that has resolved the image reports it.

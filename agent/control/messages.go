@@ -64,6 +64,9 @@ type StageRequest struct {
 	OwnFiles bool `json:"ownFiles,omitempty"`
 	// Pull says whether a cached version of a tag may start without the registry.
 	Pull Pull `json:"pull,omitempty"`
+	// TrustAttached lets an image with a digest use an attached index as a tag does, because the caller has pinned a tag to that digest.
+	// The site's policy.command and index.trust take precedence.
+	TrustAttached bool `json:"trustAttached,omitempty"`
 	// OwnCopy is the version of the image of which the caller of Lease has all layers, if any. Unless the caller needs the registry
 	// to resolve a tag, the lease then fails at once if the registry is unavailable and the agents lack the image.
 	OwnCopy ztoc.Digest `json:"ownCopy,omitempty"`

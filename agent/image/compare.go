@@ -30,7 +30,7 @@ func ReadContents(ctx context.Context, repo origin.Repository, img origin.Image)
 	chain := fetch.New(fetch.Options{Origin: repo})
 	defer chain.Close()
 	attached := await.OnceValue(func() *foundIndex {
-		ix, _, _ := findIndex(ctx, repo, img, indexNeed{})
+		ix, _, _ := Options{Repo: repo, Trust: TrustAttached}.findIndex(ctx, img, indexNeed{})
 		return ix
 	})
 	read := func(l origin.Descriptor) reuse.Source {

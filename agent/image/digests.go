@@ -14,12 +14,12 @@ import (
 
 // fetchDigests caches the file digests that an attached index has of a layer, unless the cached ones were read from the
 // same blob. They only save transfers, so failing is not an error. It returns the bytes that it fetched.
-func (o Options) fetchDigests(ctx context.Context, ix *foundIndex, ref origin.Reference, layer ztoc.Digest) int64 {
+func (o Options) fetchDigests(ctx context.Context, ix *foundIndex, img origin.Image, layer ztoc.Digest) int64 {
 	t, ok := ix.digests[layer]
 	if !ok {
 		return 0
 	}
-	indexes, scope := layerindex.In(o.Store), layerindex.Repository(ref)
+	indexes, scope := layerindex.In(o.Store), o.Trust.Scope(img)
 	record, source := scope.DigestsSourceFile(layer), fmt.Sprint(t.blob.Digest, t.at)
 	if indexes.HasDigests(layer, scope) && fileContains(o.Store, record, source) {
 		return 0
@@ -49,20 +49,23 @@ func fileContains(st *store.Store, file store.File, want string) bool {
 // updateDigests replaces the cached file digests of some layers of img by those of its current attached index, since a
 // later push may have corrected them. If the registry does not answer, they stay.
 func (o Options) updateDigests(ctx context.Context, img origin.Image, layers []ztoc.Digest) {
-	if len(layers) == 0 || o.NoIndex || o.offline || o.Repo == nil {
+	if len(layers) == 0 || o.NoIndex || o.Trust == TrustBuilt || o.offline || o.Repo == nil {
 		return
 	}
-	ix, _, _ := findIndex(ctx, o.Repo, img, indexNeed{})
+	ix, _, _ := o.findIndex(ctx, img, indexNeed{})
 	if ix == nil {
 		return
 	}
 	for _, layer := range layers {
-		o.fetchDigests(ctx, ix, img.Ref, layer)
+		o.fetchDigests(ctx, ix, img, layer)
 	}
 }
 
-// withAttachedDigests lists the layers of img whose cached file digests come from an attached index.
+// withAttachedDigests lists the layers of img whose cached file digests come from an attached index, which a push may correct.
 func (o Options) withAttachedDigests(img origin.Image) (list []ztoc.Digest) {
+	if o.Trust != TrustAttached {
+		return nil
+	}
 	indexes := layerindex.In(o.Store)
 	for _, l := range img.Layers {
 		if !indexes.HasDigests(l.Digest, layerindex.Trusted) && indexes.HasDigests(l.Digest, layerindex.Repository(img.Ref)) {

@@ -79,7 +79,7 @@ func newFinder(o Options, img origin.Image, b *blobs, loader *layerindex.Loader)
 	f.img = rootfs.Image{Resolved: img, Layers: make([]rootfs.Layer, len(img.Layers))}
 	for i, l := range img.Layers {
 		f.reports = append(f.reports, LayerReport{Digest: l.Digest, Size: l.Size, MediaType: l.MediaType})
-		ix, err := loader.Load(l, o.scopes(img.Ref)...)
+		ix, err := loader.Load(l, o.scopes(img)...)
 		if err == nil {
 			f.use(i, ix, ModeKept)
 		} else if !errors.Is(err, fs.ErrNotExist) {
@@ -87,22 +87,6 @@ func newFinder(o Options, img origin.Image, b *blobs, loader *layerindex.Loader)
 		}
 	}
 	return f
-}
-
-// scopes lists where the indexes of an image are looked for, the most trusted first.
-func (o Options) scopes(ref origin.Reference) []layerindex.Scope {
-	if o.Verified {
-		return []layerindex.Scope{layerindex.Trusted}
-	}
-	return append(scopesOf(o.Job), layerindex.Repository(ref))
-}
-
-// scopesOf lists the scopes of the indexes that a job may use. Without a job, only trusted indexes count.
-func scopesOf(job string) []layerindex.Scope {
-	if job == "" {
-		return []layerindex.Scope{layerindex.Trusted}
-	}
-	return []layerindex.Scope{layerindex.Trusted, layerindex.Job(job)}
 }
 
 func (f *finder) layer(i int) origin.Descriptor { return f.img.Resolved.Layers[i] }
@@ -190,8 +174,10 @@ func (f *finder) findPublished(ctx context.Context, pullSmall func(*foundIndex) 
 			return nil, ""
 		case f.o.NoIndex:
 			return nil, "index.use is false"
+		case f.o.Trust == TrustBuilt:
+			return nil, "" // findLayer has the reason
 		}
-		found, why, gaveUp = findIndex(layerCtx, f.o.Repo, f.img.Resolved, need)
+		found, why, gaveUp = f.o.findIndex(layerCtx, f.img.Resolved, need)
 		if ix := found; ix != nil && ix.profile != nil {
 			profile.Go(func() { panics.Log(func() { f.profile = f.fetchProfile(ctx, ix) }) })
 		}
@@ -262,7 +248,7 @@ func (f *finder) unindexedBytes() (n int64) {
 
 // doWithoutRegistry is called after the search for an index has failed at source.
 func (f *finder) doWithoutRegistry(ctx context.Context, source, remedy string) {
-	if f.unindexedBytes() > 0 {
+	if f.unindexedBytes() > 0 && f.o.Trust == TrustAttached {
 		f.useCopiedIndexes(ctx)
 	}
 	if n := f.unindexedBytes(); n > 0 && !f.o.offline {
@@ -282,10 +268,13 @@ func (f *finder) noteUnusable(attached *foundIndex) {
 
 // findLayer gives layer i a published index, or says why there is none.
 func (f *finder) findLayer(ctx context.Context, i int, attached func() (*foundIndex, string)) (reason string) {
+	if f.o.Trust == TrustBuilt {
+		return "only indexes that nodes have built are trusted"
+	}
 	if f.o.Repo != nil && f.o.Repo.RangesIgnored() {
 		return "the registry ignores ranges, so a layer can only be fetched whole"
 	}
-	l, scope := f.layer(i), layerindex.Repository(f.img.Resolved.Ref)
+	l, scope := f.layer(i), f.o.Trust.Scope(f.img.Resolved)
 	blob := &blobReader{ctx: ctx, chain: f.blobs.chain, ref: l.Ref()}
 	z, err := ownTOC(l, blob)
 	if err == nil {
@@ -306,7 +295,7 @@ func (f *finder) findLayer(ctx context.Context, i int, attached func() (*foundIn
 	digests := make(chan int64, 1)
 	go panics.Log(func() {
 		defer close(digests)
-		digests <- f.o.fetchDigests(ctx, ix, f.img.Resolved.Ref, l.Digest)
+		digests <- f.o.fetchDigests(ctx, ix, f.img.Resolved, l.Digest)
 	})
 	fetchingList := f.fetchPrefetchList(ctx, ix, l.Digest)
 	z, n, err := ix.ztocOf(ctx, f.o.Repo, l)
@@ -369,6 +358,9 @@ func (f *finder) checkLazy() error {
 	if why == "" || !f.o.RequireLazy {
 		return nil
 	}
-	return fmt.Errorf("image %s: %w: %s; push an index with `muster index push`, or allow a first pull",
-		f.img.Resolved.Ref, ErrNotLazy, errtext.Cause(why))
+	remedy := map[IndexTrust]string{
+		TrustAttached: "push an index with `muster index push`, or ",
+		TrustCovered:  "push an index with `muster index push` and --soci-v2-tag or --to-location, or ",
+	}[f.o.Trust]
+	return fmt.Errorf("image %s: %w: %s; %sallow a first pull", f.img.Resolved.Ref, ErrNotLazy, errtext.Cause(why), remedy)
 }

@@ -56,6 +56,7 @@ type Options struct {
 	Apptainer bool
 	// NoIndex passes over indexes beside the image, as if there were none.
 	NoIndex bool
+	Trust   IndexTrust
 	// IndexLocation is where to look for indexes and a startup profile if they are not attached to the image. May be nil. If the value
 	// has a method Locations() []origin.IndexLocation, the returned locations are searched instead, in order.
 	IndexLocation origin.IndexLocation
@@ -193,6 +194,7 @@ func Open(ctx context.Context, opts Options) (*Image, error) {
 // only asked for an attached index, and may be nil.
 func OpenResolved(ctx context.Context, img origin.Image, upstream fetch.Origin, opts Options) (*Image, error) {
 	o := opts.withDefaults()
+	o.Trust = o.Trust.For(img.Ref)
 	room, err := o.requireRoom(img)
 	if err != nil {
 		return nil, err

@@ -144,12 +144,16 @@ func (ix *foundIndex) enter(byLayer map[ztoc.Digest]packedTable, d origin.Descri
 
 // findIndex looks for an index beside img. There being none, or none that can be used, is no error:
 // it returns nil and a reason for the report. gaveUp says that the registry was too slow or busy to tell.
-func findIndex(ctx context.Context, repo origin.Repository, img origin.Image, need indexNeed) (_ *foundIndex, why string, gaveUp bool) {
+func (o Options) findIndex(ctx context.Context, img origin.Image, need indexNeed) (_ *foundIndex, why string, gaveUp bool) {
 	// The timeout is for registries: an image on a file system is as slow as its index.
-	need.required = need.required || repo.Reference().IsLocal()
+	need.required = need.required || o.Repo.Reference().IsLocal()
 	ctx, cancel := need.limit(ctx)
 	defer cancel()
-	x, why, err := origin.FindIndex(ctx, repo, img)
+	find := origin.FindCoveredIndex
+	if o.Trust == TrustAttached {
+		find = origin.FindIndex
+	}
+	x, why, err := find(ctx, o.Repo, img)
 	switch {
 	case err != nil:
 		return nil, fmt.Sprintf("looking for an index: %v", err), origin.GaveUp(ctx)

@@ -37,7 +37,7 @@ func (o Options) locations() []origin.IndexLocation {
 // lookUpLocation begins the search, so that it runs beside that for an attached index. Cancel ctx to end it.
 func (f *finder) lookUpLocation(ctx context.Context, need indexNeed) locationLookup {
 	o, img := f.o, f.img.Resolved
-	if o.IndexLocation == nil || o.NoIndex || o.Repo == nil || img.Ref.IsFile() || f.fetchedWhole() == "" {
+	if o.IndexLocation == nil || o.NoIndex || o.Trust == TrustBuilt || o.Repo == nil || img.Ref.IsFile() || f.fetchedWhole() == "" {
 		return locationLookup{func() (published.Indexes, error) { return nil, nil }, func() []byte { return nil }}
 	}
 	l := locationLookup{

@@ -73,7 +73,7 @@ func (f *finder) rebuild(ctx context.Context, cause error) error {
 		if !r.Mode.Lazy() {
 			continue
 		}
-		if err := layerindex.In(f.o.Store).Delete(r.Digest, f.o.scopes(f.img.Resolved.Ref)...); err != nil {
+		if err := layerindex.In(f.o.Store).Delete(r.Digest, f.o.scopes(f.img.Resolved)...); err != nil {
 			return err
 		}
 		f.img.Layers[i] = rootfs.Layer{}

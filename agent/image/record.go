@@ -35,15 +35,17 @@ func (im *Image) record() store.Image {
 	for _, key := range cachedimage.RefKeys(img, img.Ref, im.o.Platform) {
 		add(store.KindRef, key)
 	}
-	scopes := []layerindex.Scope{layerindex.Trusted}
+	// A mount by tag and one by digest share this record, and a job's mount does not know which of them it is.
+	published := []layerindex.Scope{layerindex.Repository(img.Ref), layerindex.Covered(img)}
+	scopes := scopesOf("")
 	if !im.indexed.Trusted() {
-		scopes = im.o.scopes(img.Ref)
+		scopes = append(scopesOf(im.o.Job), published...)
 	}
 	for _, l := range im.indexed.Layers {
 		for _, scope := range scopes {
 			rec.Files = append(rec.Files, scope.File(l.Digest))
 		}
-		for _, scope := range im.o.digestScopes(img.Ref) {
+		for _, scope := range append(scopesOf(""), published...) {
 			rec.Files = append(rec.Files, scope.DigestsFile(l.Digest), scope.DigestsSourceFile(l.Digest))
 		}
 	}

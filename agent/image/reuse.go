@@ -21,11 +21,7 @@ import (
 
 // planName names the cached reuse plan of an image.
 func (o Options) planName(img origin.Image) string {
-	return cmp.Or(o.Job, "alone "+img.Ref.WithDigest(img.Digest).String())
-}
-
-func (o Options) digestScopes(ref origin.Reference) []layerindex.Scope {
-	return layerindex.DigestScopes(ref, o.NoIndex)
+	return cmp.Or(o.Job, o.Trust.Key("alone "+img.Ref.WithDigest(img.Digest).String()))
 }
 
 // earlierVersions lists the images of the same repository that this cache had before img.
@@ -119,7 +115,7 @@ func (f *finder) isCurrent(plan *reuse.Plan) bool {
 
 // cachedDigestList returns reuse.Part.DigestList for the cached file digests of a layer, or "" without any.
 func (f *finder) cachedDigestList(layer ztoc.Digest) ztoc.Digest {
-	encoded := layerindex.In(f.o.Store).Digests(layer, f.o.digestScopes(f.img.Resolved.Ref)...)
+	encoded := layerindex.In(f.o.Store).Digests(layer, f.o.DigestScopes(f.img.Resolved)...)
 	if encoded == nil {
 		return ""
 	}
@@ -135,7 +131,7 @@ func (f *finder) makePlan(layers []rootfs.Layer, versions []reuse.Version) *reus
 	var targets []reuse.Source
 	for _, l := range layers {
 		repeated := slices.ContainsFunc(targets, func(s reuse.Source) bool { return s.Index.Blob == l.Digest })
-		if s, ok := f.o.cachedSource(img.Ref, l.Ref()); ok && !repeated {
+		if s, ok := f.o.cachedSource(img, l.Ref()); ok && !repeated {
 			targets = append(targets, s)
 		}
 	}
@@ -164,7 +160,7 @@ func (o Options) cachedDonors(img origin.Image, versions []reuse.Version) (donor
 				continue
 			}
 			seen = append(seen, l.Blob)
-			s, ok := o.cachedSource(img.Ref, l.Blob)
+			s, ok := o.cachedSource(img, l.Blob)
 			if ok {
 				s.Has = reuse.Snapshot(o.Store, l.Blob)
 			}
@@ -176,11 +172,11 @@ func (o Options) cachedDonors(img origin.Image, versions []reuse.Version) (donor
 	return donors
 }
 
-// cachedSource returns a layer of ref's repository with its cached index and file digests, if it has both.
-func (o Options) cachedSource(ref origin.Reference, layer ztoc.BlobRef) (reuse.Source, bool) {
+// cachedSource returns a layer of img or of an earlier version, if its index and file digests are cached and valid for img.
+func (o Options) cachedSource(img origin.Image, layer ztoc.BlobRef) (reuse.Source, bool) {
 	indexes := layerindex.In(o.Store)
-	packed := indexes.Get(origin.Descriptor{Digest: layer.Digest, Size: layer.Size}, o.scopes(ref)...)
-	return reuse.NewSource(packed, indexes.Digests(layer.Digest, o.digestScopes(ref)...))
+	packed := indexes.Get(origin.Descriptor{Digest: layer.Digest, Size: layer.Size}, o.scopes(img)...)
+	return reuse.NewSource(packed, indexes.Digests(layer.Digest, o.DigestScopes(img)...))
 }
 
 // carryProfile gives an image without a startup profile that of the newest earlier version that has one.
@@ -194,7 +190,7 @@ func (f *finder) carryProfile() {
 		if err != nil || !v.Profiled {
 			continue
 		}
-		earlier, ok := withCachedIndexes(f.loader, img, f.o.scopes(img.Ref)...)
+		earlier, ok := withCachedIndexes(f.loader, img, f.o.scopes(img)...)
 		if !ok {
 			continue
 		}

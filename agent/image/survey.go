@@ -42,8 +42,8 @@ const maxSurveyed = 4 * WholeBelow
 // an image in which only a few small layers lack an index: Survey pulls and indexes those layers. This case is common, because the indexes
 // attached to an image do not cover layers smaller than WholeBelow.
 //
-// Survey uses these Options: Repo, Store, Platform, Layers, RequireLazy, SpanSize, Tool, NoIndex, IndexLocation, Requests, OnFetch,
-// OnResolved, PeerIndexes, Compare and Log. It uses Job only for an image that is Offline.
+// Survey uses these Options: Repo, Store, Platform, Layers, RequireLazy, SpanSize, Tool, NoIndex, Trust, IndexLocation, Requests,
+// OnFetch, OnResolved, PeerIndexes, Compare and Log. It uses Job only for an image that is Offline.
 func Survey(ctx context.Context, opts Options) (*Surveyed, error) {
 	o := opts.withDefaults()
 	file := o.cacheFile()
@@ -53,7 +53,7 @@ func Survey(ctx context.Context, opts Options) (*Surveyed, error) {
 		return nil, err
 	}
 	file.resolved(r.Image)
-	o.offline = r.offline
+	o.offline, o.Trust = r.offline, o.Trust.For(r.Ref)
 	if !o.offline {
 		o.Job = ""
 	}

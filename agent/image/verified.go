@@ -16,6 +16,9 @@ import (
 // findOwnTOCs is findPublished for Options.Verified. The only published index that it takes is a layer's own table of
 // contents, whose digest is in the manifest, and only after it has verified that layer.
 func (f *finder) findOwnTOCs(ctx context.Context) error {
+	if f.o.Trust == TrustBuilt {
+		return nil
+	}
 	g, ctx := panics.WithContext(ctx)
 	g.SetLimit(parallelPulls())
 	for _, i := range f.wanted() {

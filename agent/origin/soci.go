@@ -131,6 +131,17 @@ func FindIndex(ctx context.Context, repo Repository, img Image) (x Index, reason
 	return x, strings.Join(reasons, "; "), nil
 }
 
+// FindCoveredIndex is like FindIndex, but returns only the index that img's own manifest names. An image index above the manifest may
+// not be what the user has named, or the policy has approved.
+func FindCoveredIndex(ctx context.Context, repo Repository, img Image) (x Index, reason string, err error) {
+	name := img.Annotations[annIndexDigest]
+	if name == "" {
+		return x, "its digest covers no index, and an attached one is trusted only for a tag without policy.command", nil
+	}
+	f := readNamed(ctx, repo, img, name)
+	return f.Index, f.Reason, context.Cause(ctx)
+}
+
 // withNewestDigests puts the packed layer indexes and file digests of the newest index that has file digests before x's own.
 // A push that corrects them must take effect even if an older index is preferred for its startup profile.
 func (x Index) withNewestDigests(newestFirst []Found) Index {

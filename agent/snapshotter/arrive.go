@@ -82,9 +82,10 @@ const interruptedWait = 3 * time.Second
 // mount mounts the tree below a snapshot. After an interrupted pull, containerd takes the next one for complete, so a
 // container may come before the image. It then fails soon, because containerd's garbage collector waits for it, and all other
 // containers for that. The download goes on.
-func (s *Snapshotter) mount(ctx context.Context, on ground) (string, error) {
+func (s *Snapshotter) mount(ctx context.Context, on ground) (_ string, err error) {
 	if s.o.Admit != nil {
-		if err := s.o.Admit(ctx, on.tree); err != nil {
+		on.tree, err = s.o.Admit(ctx, on.tree)
+		if err != nil {
 			return "", err
 		}
 	}

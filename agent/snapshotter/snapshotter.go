@@ -67,6 +67,8 @@ type Tree struct {
 	Image  string // name@digest
 	Layers int    // 0: all
 	Dir    string // where it lies unpacked; empty, or gone: it has to be mounted
+	// BuiltIndexes asks for a second mount of the tree, which uses no published index. Only Options.Admit sets it.
+	BuiltIndexes bool
 }
 
 // Options say where snapshots are and how they come about.
@@ -77,8 +79,9 @@ type Options struct {
 	RequireLazy bool                  // refuse pulls of what would have to be fetched before it can run
 	Unpack      func(ref string) bool // selects images that containerd unpacks itself, even with RequireLazy
 	Log         *slog.Logger
-	// Admit, if not nil, is called before a snapshot on a lazy layer is handed out. It may wait, and its error refuses the snapshot.
-	Admit func(context.Context, Tree) error
+	// Admit, if not nil, is called before a snapshot on a lazy layer is handed out. It returns the tree to mount. It may wait, and its
+	// error refuses the snapshot.
+	Admit func(context.Context, Tree) (Tree, error)
 }
 
 // A Snapshotter is containerd's overlay snapshotter with lazy layers.

@@ -324,11 +324,12 @@ func buildMount(ctx context.Context, r mountd.Request) (*mountd.Source, error) {
 			}
 		}
 	}()
+	named, _ := origin.ParseReference(origin.PreferFile(q.Image, "")) // Open reports an invalid name
 	opener := a.opener()
 	opener.Notify = func(sentence string) { tell(mountEvent{Fallback: sentence}) }
 	img, err := opener.Open(ctx, &q.Launch, s.Image, image.Options{
 		Platform: q.Platform, RequireLazy: q.RequireLazy, Squashfs: q.Squashfs, Progress: progress, Table: r.Table, Presentation: presentation(true), AnyCommand: true,
-		RuntimeFiles: !q.Raw, Job: s.Job,
+		RuntimeFiles: !q.Raw, Job: s.Job, Trust: image.TrustByName.For(named),
 	})
 	opened()
 	<-told

@@ -22,7 +22,7 @@ JOBFILE is as for 'muster estimate'. With several images, --json prints an array
 The exit code is 0 if all images can be used; otherwise see 'muster help exit-codes'.`,
 		Args: arguments(cobra.ExactArgs(1)),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			o.Located = a.opener().LocatedIndex
+			o.Located, o.Trust = a.opener().LocatedIndex, a.opener().IndexTrust()
 			results, err := preflight.Run(cmd.Context(), args, o)
 			if len(results) == 0 {
 				return err

@@ -47,7 +47,7 @@ func (a *app) updateIndexRemedy(ctx context.Context, r *report.Report) {
 		r.Delays[i].Remedy = fmt.Sprintf("run 'muster index push --to-location %s' once, because no index of it was found in %s", r.Image, location)
 	case a.hasOwnIndex(ctx, ref):
 		r.Delays[i].Remedy = fmt.Sprintf("your own commands without an agent now have the index; for other users, and for starts through an agent, "+
-			"run 'muster index push %s' once, or set index.location", r.Image)
+			"%s, or set index.location", report.PushIndex(r.Image))
 	}
 }
 

@@ -149,11 +149,12 @@ func (h *host) pushMultiPlatform(name string, layers ...images.Blob) (ref string
 }
 
 // pushIndex publishes an image's index, without using the agent's cache.
-func (h *host) pushIndex(ref string) {
+func (h *host) pushIndex(ref string, flags ...string) {
 	h.t.Helper()
 	dir := h.t.TempDir()
 	cmd := h.agent.Command("env", "HOME="+dir, "MUSTER_STORE_DIR="+dir+"/store", "MUSTER_ORIGIN_PLAIN_HTTP="+lab.OriginAddr,
 		binary, "index", "push", ref)
+	cmd.Args = append(cmd.Args, flags...)
 	if out, err := cmd.CombinedOutput(); err != nil {
 		h.t.Fatalf("index push: %v: %s", err, out)
 	}

@@ -77,7 +77,7 @@ func OpenLeased(ctx context.Context, lo LeaseOptions, q control.StageRequest, o 
 	l := &Lease{socket: lo.Socket, client: client, cancel: cancel, ended: make(chan struct{})}
 	l.beginTerm(holding, "")
 	granted := make(chan grant, 1)
-	o.Alone, q.Exact = len(q.Hosts) <= 1, q.Exact || o.Squashfs
+	o.Alone, q.Exact = len(q.Hosts) <= 1, q.Exact || o.Squashfs || o.Trust == image.TrustBuilt
 	go l.keep(holding, q, o.Progress, granted)
 	ctx, stopOpening := context.WithCancel(ctx)
 	defer stopOpening()
@@ -140,14 +140,17 @@ func (l *Lease) open(ctx context.Context, g grant, lo LeaseOptions, o image.Opti
 	if g.UseOwnCopy {
 		return l.openOwnCopy(ctx, g, o)
 	}
-	// The scope is named after the indexes, so that a later lease finds them again, and no other image uses them.
-	o.Job = "lease " + store.Key(fmt.Sprint(g.Indexes)+string(g.Reuse))
-	for _, layer := range g.resolved.Layers {
-		if err := l.copyIndex(ctx, g, layer, o); err != nil {
-			return nil, fmt.Errorf("index of layer %s: %w", layer.Digest, err)
+	// A user may trust less than the agent does. Opening the image then builds its indexes from the agent's layers.
+	if o.Trust.For(g.resolved.Ref) <= max(image.IndexTrust(g.IndexTrust), image.TrustAttached) {
+		// The scope is named after the indexes, so that a later lease finds them again, and no other image uses them.
+		o.Job = "lease " + store.Key(fmt.Sprint(g.Indexes)+string(g.Reuse))
+		for _, layer := range g.resolved.Layers {
+			if err := l.copyIndex(ctx, g, layer, o); err != nil {
+				return nil, fmt.Errorf("index of layer %s: %w", layer.Digest, err)
+			}
 		}
+		l.copyDonors(ctx, g, o.Store, o.Job)
 	}
-	l.copyDonors(ctx, g, o.Store, o.Job)
 	image.Keep(o.Store, g.resolved, o.Platform)
 	if g.Profile != nil {
 		_ = image.KeepProfile(o.Store, g.resolved, o.Job, g.Profile) // it only saves time
@@ -249,7 +252,7 @@ func (l *Lease) keep(ctx context.Context, q control.StageRequest, progress *imag
 		q.Pull = control.PullMissing
 	}
 	if ref := first.resolved.Ref; !ref.IsFile() {
-		q.Image = ref.WithDigest(first.resolved.Digest).String()
+		q.Image, q.TrustAttached = ref.WithDigest(first.resolved.Digest).String(), q.TrustAttached || ref.Digest == ""
 	}
 	for renewable := true; renewable && await.Sleep(ctx, renewInterval) == nil; {
 		slog.Debug("renewing the lease of an image", "image", q.Image, "cause", err)

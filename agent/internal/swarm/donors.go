@@ -155,7 +155,7 @@ func (d *donors) allow(ctx context.Context, img origin.Image) error {
 		return err
 	}
 	if j.Session.Access.Signer != "" {
-		_ = reuse.Save(st, resolve.LastPlanName(q, img), encoded) // only for an outage
+		_ = reuse.Save(st, j.swarm.Resolver.LastPlanName(q, img), encoded) // only for an outage
 	}
 	d.mu.Lock()
 	d.allowed = true

@@ -209,6 +209,7 @@ func leasedImage(ctx context.Context, j *Job, began time.Time) (*control.LeasedI
 		}
 	}
 	leased.Offline, leased.Fallback, leased.Store = j.Plan().Offline, j.Progress.State().Fallback, st.Dir()
+	leased.IndexTrust = int(j.swarm.Resolver.IndexTrust(j.Request()))
 	j.donors.addTo(leased)
 	leased.Resolved, err = image.EncodeImage(img)
 	return leased, err

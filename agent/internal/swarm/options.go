@@ -36,6 +36,7 @@ type Options struct {
 	SpanSize      int64
 	NoIndex, Push bool
 	Trust         indexer.Trust
+	TrustAttached bool
 	Tool          string
 	IndexLocation origin.IndexLocation
 

@@ -58,15 +58,14 @@ func (p publisher) builtIndexes() published.Indexes {
 		return nil
 	}
 	cached, indexes := layerindex.In(j.swarm.o.Store), published.Indexes{}
-	needsOne := func(l origin.Descriptor) bool {
-		return l.Size >= image.WholeBelow && !cached.Has(l.Digest, layerindex.Repository(img.Ref))
-	}
+	found := j.swarm.Resolver.IndexTrust(j.Request()).Scope(*img)
+	needsOne := func(l origin.Descriptor) bool { return l.Size >= image.WholeBelow && !cached.Has(l.Digest, found) }
 	if !slices.ContainsFunc(img.Layers, needsOne) {
 		return nil
 	}
 	for _, l := range img.Layers {
 		scopes := []layerindex.Scope{layerindex.Trusted}
-		if plan.NodesIndex(l.Digest) {
+		if plan.NodesIndex(l.Digest) && !j.indexes.IsRestored(plan.Number(l.Digest)) {
 			scopes = append(scopes, layerindex.Job(j.ID))
 		}
 		if packed := cached.Get(l, scopes...); packed != nil {

@@ -97,7 +97,7 @@ func New(o Options, blobs peer.Source) *Swarm {
 	sw.Resolver = resolve.New(sw.ctx, resolve.Options{
 		Node: sw.Node, Authz: sw.Authz, Catalog: sw.Catalog, Image: settings, Repository: o.Repository,
 		Allowed: o.Images, Approve: o.Approve, PolicyName: o.PolicyName,
-		Group: o.Group, ExitCode: o.ExitCode, HashFiles: o.Trust == indexer.TrustSelf,
+		Group: o.Group, ExitCode: o.ExitCode, TrustsSelf: o.Trust == indexer.TrustSelf, TrustAttached: o.TrustAttached,
 	})
 	sw.Transfers = transfer.New(transfer.Options{
 		Node: sw.Node, Cache: sw.Cache, Authz: sw.Authz, Backoff: sw.Backoff, Repository: o.Repository,

@@ -36,7 +36,7 @@ func (sw *Swarm) Scope(c control.Caller) int64 {
 // RequestOf checks a caller's request and converts it to the form that nodes exchange.
 func (sw *Swarm) RequestOf(ctx context.Context, c control.Caller, q control.StageRequest) (resolve.Request, error) {
 	o := resolve.Request{Job: q.Job, Image: q.Image, Platform: q.Platform, UID: c.UID, GID: c.GID, NoMount: q.NoMount, Timeout: q.Timeout, Secret: q.Secret, Array: q.Array, Revision: q.Revision}
-	o.Exact, o.OwnFiles, o.Here = q.Exact, q.OwnFiles, q.Here
+	o.Exact, o.OwnFiles, o.Here, o.TrustAttached = q.Exact, q.OwnFiles, q.Here, q.TrustAttached
 	o.Step, o.Waited, o.CredentialHelper = q.Step, q.Waited, q.CredentialHelper
 	if q.UID >= 0 && uint32(q.UID) != c.UID {
 		if !sw.MayActForOthers(c) {

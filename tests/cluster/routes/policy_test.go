@@ -42,6 +42,7 @@ func (s *source) guard() string {
 
 // policyDecides checks that a signed image runs, and that an unsigned one does not, even if it is cached.
 func policyDecides(c *cell) {
+	c.part("with a wrong attached index", func() { approvalNamesFiles(c) })
 	src := c.newSource(small)
 	dir := src.guard()
 	c.runJob(src, stepOptions{warmUp: true}, src.early, src.late)
@@ -107,4 +108,26 @@ func expectHold(c *cell, src *source) {
 	if !strings.Contains(shown, "Priority=0 ") || !strings.Contains(shown, "it is not signed") {
 		c.errorf("the job is not held for the policy's reason: %s", shown)
 	}
+}
+
+// digestNamesFiles checks that a wrong attached index changes no image that is named by its digest, also after a start by its tag.
+func digestNamesFiles(c *cell) {
+	src := c.newSource(large).withWrongIndex()
+	if c.route.scheduler == containerdName {
+		c.omit("the CRI does not pull a digest that it has under a tag; tests/containerd covers shared snapshots")
+	} else {
+		c.runJob(src, stepOptions{}, src.version, src.late)
+	}
+	if c.route.name == "wrapper" || c.route.scheduler == containerdName { // these take no tag beside a digest
+		src.image = strings.TrimSuffix(src.image, ":latest")
+	}
+	src.image += "@" + src.digest
+	c.runJob(src, stepOptions{}, src.early, src.late)
+}
+
+// approvalNamesFiles is digestNamesFiles for a tag whose digest the policy has approved.
+func approvalNamesFiles(c *cell) {
+	src := c.newSource(large).withWrongIndex()
+	src.guard()
+	c.runJob(src, stepOptions{}, src.early, src.late)
 }

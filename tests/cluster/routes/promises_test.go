@@ -43,6 +43,7 @@ var promises = []promise{
 	{name: "current tag", check: tagIsCurrent, whyNot: func(c column) string {
 		return cmp.Or(unlessImage("a shared directory has no registry")(c), exceptContainerd("containerd resolves the tag by itself")(c))
 	}},
+	{name: "digest names files", check: digestNamesFiles, whyNot: unlessImage("a shared directory has no index")},
 	{name: "fallback is told", check: fallbackIsTold, whyNot: func(c column) string {
 		return cmp.Or(unlessImage("a shared directory has no index")(c), exceptContainerd("muster cannot write to a container's output")(c))
 	}},

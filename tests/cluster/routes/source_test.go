@@ -46,6 +46,7 @@ type source struct {
 	// image is a registry reference or the path of a SIF. A directory contains no programs, so a directory source uses programsImage.
 	image     string
 	pull      string // the pull policy that jobs ask for; empty for the default
+	digest    string // set by withWrongIndex
 	directory string // empty unless the source is a directory
 
 	// Every source contains three files, named "version", "early" and "late". Tests that imitate a short job read only "early".
@@ -140,6 +141,16 @@ func (s *source) withIndex() *source {
 	if s.kind == registryImage {
 		s.c.site.publisher(s.c, "index", "push", s.c.site.directRef(s.name))
 	}
+	return s
+}
+
+// withWrongIndex attaches an index to a registry image in which the file "early" has another name.
+func (s *source) withWrongIndex() *source {
+	ref := s.c.site.directRef(s.name)
+	s.c.site.publisher(s.c, "index", "push", "--plain-soci", ref)
+	var err error
+	s.digest, err = registry.FalsifyIndex(s.c.t.Context(), ref, s.early.name, "wrong")
+	s.c.must(err)
 	return s
 }
 

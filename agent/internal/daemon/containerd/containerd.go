@@ -69,7 +69,7 @@ func Serve(s *control.Server, o Options) *Service {
 	o.Mirror.Secrets.Renewed = served.renew // before the mirror listens
 	sn, err := snapshotter.New(o.Swarm.Context(), snapshotter.Options{
 		Dir: filepath.Join(o.Store.Dir(), "state", "containerd"), Images: served,
-		Trees: o.Trees, RequireLazy: o.RequireLazy, Log: o.Log, Admit: served.awaitVerified,
+		Trees: o.Trees, RequireLazy: o.RequireLazy, Log: o.Log, Admit: served.admitContainer,
 		Unpack: func(ref string) bool { return slices.Contains(o.Unpack, "*") || origin.InRepositories(ref, o.Unpack) },
 	})
 	if err != nil {

@@ -4,18 +4,12 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"iter"
-	"maps"
-	"slices"
 	"time"
 
-	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/image"
-	"github.com/muster-hpc/muster/agent/internal/daemon/containerd/client"
 	"github.com/muster-hpc/muster/agent/internal/memo"
 	"github.com/muster-hpc/muster/agent/internal/swarm/blob"
 	"github.com/muster-hpc/muster/agent/origin"
-	"github.com/muster-hpc/muster/agent/snapshotter"
 	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/internal/await"
 	"github.com/muster-hpc/muster/ztoc"
@@ -133,60 +127,4 @@ func (c images) verifyLayers(ctx context.Context) {
 			}
 		}
 	}
-}
-
-// awaitVerified keeps a container from starting on a snapshot whose layer may be another than that of the container's image.
-// containerd does not say which image a container is of, so all containers on such a snapshot wait. Mount then refuses a wrong one.
-func (c images) awaitVerified(ctx context.Context, t snapshotter.Tree) error {
-	img := c.pins.get(t.Image).image.Lowest(t.Layers)
-	isVerified := func(l origin.Descriptor) bool { return c.diffIDs.of(l) != "" }
-	doubtful := slices.DeleteFunc(slices.Clone(img.Layers), isVerified)
-	if _, wrong := c.diffIDs.firstWrong(img); len(doubtful) == 0 || wrong != nil {
-		return nil
-	}
-	ctx, cancel := context.WithTimeout(ctx, startTimeout)
-	defer cancel()
-	why := "another image gives its diff ID to a different layer"
-	others, err := c.containerd.Layers(ctx)
-	if err != nil {
-		why = fmt.Sprintf("containerd's images cannot be listed (%v)", err)
-	} else {
-		doubtful = slices.DeleteFunc(contested(img, maps.Values(others)), isVerified)
-	}
-	if len(doubtful) == 0 {
-		return nil
-	}
-
-	defer c.usage.hold(t.Image)()
-	q := c.request(t)
-	q.Ready = control.Complete // the layers of a rebuilt image would otherwise stay incomplete
-	j, err := c.Swarm.Begin(q)
-	if err != nil {
-		return err
-	}
-	defer j.BeginWait(q)()
-	for _, l := range doubtful {
-		for !isVerified(l) { // verifyLayers hashes it
-			if await.Sleep(ctx, blob.PollInterval) != nil {
-				return fmt.Errorf("layer %s is not verified yet, and %s; try again when it has been downloaded", l.Digest, why)
-			}
-		}
-	}
-	return nil
-}
-
-// contested returns the layers of img in whose place an image with the same lowest diff IDs has another blob.
-func contested(img origin.Image, others iter.Seq[[]client.Layer]) (layers []origin.Descriptor) {
-	hasDiffID := func(l client.Layer, id ztoc.Digest) bool { return l.DiffID == id }
-	for other := range others {
-		if !slices.EqualFunc(other[:min(len(other), len(img.DiffIDs))], img.DiffIDs, hasDiffID) {
-			continue
-		}
-		for i, l := range img.Layers {
-			if other[i].Digest != l.Digest {
-				layers = append(layers, l)
-			}
-		}
-	}
-	return layers
 }

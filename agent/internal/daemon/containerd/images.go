@@ -49,6 +49,9 @@ func (c images) Resolve(ctx context.Context, name, manifest string) (string, err
 	if err := c.Allowed(ref.String()); err != nil {
 		return "", err
 	}
+	if ref.Digest != "" {
+		ref.Tag = "" // the result has a tag only if containerd has pulled the image by it
+	}
 	if manifest != "" {
 		d, err := ztoc.ParseDigest(manifest)
 		return ref.WithDigest(d).String(), err
@@ -184,11 +187,19 @@ func (c images) mounted(j *swarm.Job) {
 	}
 }
 
+// requestOf returns the part of a tree's request that identifies its job. A job keeps its indexes across reboots, so a stricter rule
+// for them makes another job.
+func (c images) requestOf(t snapshotter.Tree) resolve.Request {
+	ref, _ := origin.ParseReference(t.Image) // Resolve has returned it
+	q := resolve.Request{Job: resolve.ContainerdJob, Image: t.Image, Layers: t.Layers, TrustAttached: ref.Tag != "", BuiltIndexes: t.BuiltIndexes}
+	q.Revision = c.Swarm.Resolver.IndexTrust(q).Key("")
+	return q
+}
+
 func (c images) request(t snapshotter.Tree) resolve.Request {
-	q := resolve.Request{
-		Job: resolve.ContainerdJob, Image: t.Image, Layers: t.Layers, Hosts: []peer.Host{c.Swarm.Node.Self()}, Ready: control.Mounted,
-		Secret: c.Mirror.Secrets.Of(t.Image), Pulled: c.pins.restore(t.Image),
-	}
+	q := c.requestOf(t)
+	q.Hosts, q.Ready = []peer.Host{c.Swarm.Node.Self()}, control.Mounted
+	q.Secret, q.Pulled = c.Mirror.Secrets.Of(t.Image), c.pins.restore(t.Image)
 	for _, j := range c.jobs(t.Image) {
 		if !hasLogin(q) { // the mirror has forgotten it
 			q.Secret = j.Request().Secret

@@ -140,7 +140,7 @@ func (p *pinTable) pin(r pinRecord) error {
 	for _, l := range r.pinned().Layers {
 		pin.Blobs = append(pin.Blobs, l.Digest)
 		pin.Files = append(pin.Files, authz.ProvenanceFile(l.Ref()), diffIDFile(l.Digest),
-			layerindex.Trusted.File(l.Digest), layerindex.Repository(r.image.Ref).File(l.Digest))
+			layerindex.Trusted.File(l.Digest), layerindex.Repository(r.image.Ref).File(l.Digest), layerindex.Covered(r.image).File(l.Digest))
 	}
 	for _, donor := range p.donors(r) {
 		pin.Files = append(pin.Files, authz.ProvenanceFile(donor))

@@ -3,7 +3,6 @@ package layerindex
 import (
 	"slices"
 
-	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/ztoc"
 )
@@ -19,14 +18,6 @@ func (s Scope) DigestsFile(layer ztoc.Digest) store.File {
 // DigestsSourceFile names the record of the attached blob that a layer's file digests in this scope were read from.
 func (s Scope) DigestsSourceFile(layer ztoc.Digest) store.File {
 	return store.File{Kind: store.KindRef, Key: store.Key("source of " + s.DigestsFile(layer).Key)}
-}
-
-// DigestScopes lists where the file digests of an image's layers are looked for. With ownOnly, attached ones are ignored.
-func DigestScopes(ref origin.Reference, ownOnly bool) []Scope {
-	if ownOnly {
-		return []Scope{Trusted}
-	}
-	return []Scope{Trusted, Repository(ref)}
 }
 
 // PutDigests caches the encoded file digests of a layer's tar archive.

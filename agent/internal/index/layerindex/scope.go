@@ -6,7 +6,8 @@
 //  1. One that this node built from the layer's bytes, or that enough other nodes confirmed, is Trusted.
 //  2. One from a single peer is valid for that Job.
 //  3. One that is attached to an image was made by whoever may push there, so it is valid for that Repository.
-//  4. Any of them can also be filed under its own digest (Content), for a later job that is told this digest.
+//  4. One that an image's digest covers, or that the user or the site has published for the image, is valid for that image (Covered).
+//  5. Any of them can also be filed under its own digest (Content), for a later job that is told this digest.
 //
 // Whatever is derived from an index that is not Trusted must be cached under its scope too.
 package layerindex
@@ -30,6 +31,7 @@ type kind uint8
 const (
 	kindJob kind = iota
 	kindRepository
+	kindCovered
 	kindContent
 	kindAlternate
 	kindTrusted
@@ -43,6 +45,9 @@ func Job(id string) Scope { return Scope{kindJob, id} }
 
 // Repository is the scope of an index that is valid for the images of ref's repository.
 func Repository(ref origin.Reference) Scope { return Scope{kindRepository, "beside " + ref.Name()} }
+
+// Covered is the scope of an index that is valid for one image, also if that is named by its digest.
+func Covered(img origin.Image) Scope { return Scope{kindCovered, "covered by " + string(img.Digest)} }
 
 // Content is the scope of an index that is valid for whoever trusts the digest of its packed form.
 func Content(packed ztoc.Digest) Scope { return Scope{kindContent, string(packed)} }

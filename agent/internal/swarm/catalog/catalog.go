@@ -109,6 +109,7 @@ func (c *Catalog) List(img origin.Image) {
 	for _, l := range img.Layers {
 		r.Blobs, r.Files = append(r.Blobs, l.Ref()), append(r.Files, layerindex.Trusted.File(l.Digest))
 		r.Files = append(r.Files, layerindex.Trusted.DigestsFile(l.Digest), layerindex.Repository(img.Ref).DigestsFile(l.Digest))
+		r.Files = append(r.Files, layerindex.Covered(img).DigestsFile(l.Digest))
 	}
 	if err == nil {
 		old.Reference, old.IndexDigest = r.Reference, r.IndexDigest

@@ -209,6 +209,12 @@ func (s *Set) buildArriving(ctx context.Context, n int, l origin.Descriptor) (*z
 	return s.x.builder(s.cores(n)).Index(ctx, l, src)
 }
 
+// IsRestored reports whether the index of layer n is the job's from before a restart. Who has made it is then unknown.
+func (s *Set) IsRestored(n int) bool {
+	r := s.used[n]
+	return await.Closed(r.done) && errors.Is(r.err, peer.ErrNotHere)
+}
+
 // IsDerived reports whether layer n is known to have no seek points.
 func (s *Set) IsDerived(n int) bool {
 	r := s.used[n]

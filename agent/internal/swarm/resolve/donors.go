@@ -34,14 +34,14 @@ func (q Request) MayReuse() bool {
 
 // LastPlanName names the cached reuse plan of the user's last job with an image. Like the record of RecordUse, it only
 // lets the same user run the same image again while the registry is down.
-func LastPlanName(q Request, img origin.Image) string {
-	return fmt.Sprintf("last used by uid %d: %s", q.UID, pinned(img))
+func (r *Resolver) LastPlanName(q Request, img origin.Image) string {
+	return r.IndexTrust(q).Key(fmt.Sprintf("last used by uid %d: %s", q.UID, pinned(img)))
 }
 
 // lastDonation repeats the donation of an earlier job on this node, which needs no registry.
 func (r *Resolver) lastDonation(q Request, img origin.Image) donation {
 	st := r.Image.Store
-	d := donation{plan: reuse.Load(st, LastPlanName(q, img)), indexes: map[ztoc.Digest][]byte{}}
+	d := donation{plan: reuse.Load(st, r.LastPlanName(q, img)), indexes: map[ztoc.Digest][]byte{}}
 	if d.plan == nil && q.Pulled { // that one is pinned with the image
 		d.plan = reuse.Load(st, q.ID())
 	}

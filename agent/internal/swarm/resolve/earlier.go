@@ -87,7 +87,7 @@ func (e *earlierSearch) use(ctx context.Context) (d donation) {
 
 // candidates lists the positions of the layers that may be worth matching.
 func (e *earlierSearch) candidates() (list []int) {
-	if !e.q.MayReuse() || e.r.HashFiles { // index.trust: self builds its index from the whole layer
+	if !e.q.MayReuse() || e.r.IndexTrust(e.q) == image.TrustBuilt { // the index is built from the whole layer
 		return nil
 	}
 	for i, l := range e.found.Image.Layers {
@@ -183,6 +183,10 @@ func (r *Resolver) surveyEarlier(ctx context.Context, q Request, ref string) (*e
 	v.search.TrustJob()
 	o.Repo = &cachingRepository{Repository: repo, r: r, search: v.search, registry: authz.RegistryOf(ref)}
 	o.Platform, o.PeerIndexes, o.Compare = q.Platform, v.search.Indexes, true
+	o.Trust = image.TrustBuilt // what this version's digest covers says nothing about the digest that the job has named
+	if r.IndexTrust(q) == image.TrustAttached {
+		o.Trust = image.TrustAttached
+	}
 	if !q.Privileged() && !r.Authz.ImageAllowed(ref, q.UID) {
 		o.Access = image.AccessIfAvailable
 	}
@@ -198,7 +202,9 @@ func (r *Resolver) surveyEarlier(ctx context.Context, q Request, ref string) (*e
 // sources returns those of an image's layers that have an index and file digests: cached ones, or else those of peers, or
 // else computed from a cached layer.
 func (e *earlierSearch) sources(ctx context.Context, of *image.Surveyed, search *catalog.Search, layers []int) (list []reuse.Source) {
-	indexes, scopes := layerindex.In(e.r.Image.Store), layerindex.DigestScopes(of.Image.Ref, e.r.Image.NoIndex)
+	o := e.r.Image
+	o.Trust = e.r.IndexTrust(e.q)
+	indexes, scopes := layerindex.In(o.Store), o.DigestScopes(e.found.Image)
 	var lacking []int
 	var refs []ztoc.BlobRef
 	for _, i := range layers {

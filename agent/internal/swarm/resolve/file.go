@@ -158,7 +158,7 @@ func (r *Resolver) resolvers(job string, q Request) []string {
 func (r *Resolver) open(ref string, q Request, onReread func()) (origin.Repository, error) {
 	if q.File() != "" {
 		history := filecache.Cache{Store: r.Image.Store, OnReread: onReread}
-		return q.OpenFile(origin.FileOptions{Import: r.importLayer, Identify: !r.HashFiles, History: history})
+		return q.OpenFile(origin.FileOptions{Import: r.importLayer, Identify: !r.TrustsSelf, History: history})
 	}
 	return r.Repository(ref, q.Secret)
 }

@@ -60,7 +60,7 @@ func (r *Resolver) DecodeImage(b []byte, q Request, p *Plan) (img origin.Image, 
 	r.Catalog.Add(img, q.Platform, p.Spec.Blobs[0].BlobRef)
 	// Only a lookup renews an entry. Otherwise a series of jobs would never find an index that has been pushed meanwhile.
 	switch n, isKnown := p.LargestUnindexed(), r.unindexed.Has(pinned(img)); {
-	case n >= 0 && !isKnown:
+	case n >= 0 && !isKnown && r.IndexTrust(q) == image.TrustAttached: // others have not looked
 		r.unindexed.Put(pinned(img), missingIndex{time.Now(), p.Spec.Blobs[n].Digest}, memo.Forever)
 	case n < 0 && isKnown: // another resolver may have found one
 		r.unindexed.Put(pinned(img), missingIndex{}, 0)

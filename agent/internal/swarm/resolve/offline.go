@@ -52,7 +52,7 @@ func (r *Resolver) RecordUse(q Request, p *Plan, img origin.Image) {
 		return
 	}
 	tag := r.usersTag(q)
-	indexes, scope := layerindex.In(r.Image.Store), layerindex.Job(tag.Key)
+	indexes, scope := layerindex.In(r.Image.Store), layerindex.Job(r.usersIndexes(q, img.Digest))
 	for _, n := range p.Layers {
 		if b := p.Spec.Blobs[n]; b.Ztoc != "" && !indexes.Has(b.Digest, layerindex.Trusted) {
 			_ = indexes.Delete(b.Digest, scope) // the attached index may have been corrected
@@ -157,7 +157,7 @@ func (r *Resolver) Current(ctx context.Context, q Request) ztoc.Digest {
 // imageOptions returns the node's options with those that resolve ref for q. ref is q's image, or the version of its array.
 func (r *Resolver) imageOptions(q Request, ref origin.Reference) (image.Options, error) {
 	o, newest := r.Image, r.newest(q).Digest
-	o.Platform, o.LastDigest, o.Job = q.Platform, newest, r.usersTag(q).Key
+	o.Platform, o.LastDigest, o.Trust, o.Job = q.Platform, newest, r.IndexTrust(q), r.usersIndexes(q, newest)
 	o.Contact = outage.ContactOf(r.Image.Store, ref)
 	o.Contact.HasFallback = func() bool { return q.OwnFiles } // a command tries by itself next
 	prefersCache := q.Pull.PrefersCache() && !ref.IsLocal()

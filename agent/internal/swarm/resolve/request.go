@@ -63,6 +63,9 @@ type Request struct {
 	// Pull is as in control.StageRequest, and Known is the newest version of the tag that the sender knows.
 	Pull  control.Pull   `json:"pull,omitempty"`
 	Known outage.Version `json:"known,omitzero"`
+	// TrustAttached is as in control.StageRequest. BuiltIndexes overrides it, and allows no published index.
+	TrustAttached bool `json:"trustAttached,omitempty"`
+	BuiltIndexes  bool `json:"builtIndexes,omitempty"`
 	// Here means that the image is requested and released separately on each node, for example by a scheduler's prolog and epilog.
 	Here bool `json:"here,omitempty"`
 	// StagedOn is the node on which a user has run 'muster stage'. It is empty for all other requests.

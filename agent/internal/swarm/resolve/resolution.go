@@ -99,7 +99,7 @@ func (x *Resolution) run(ctx context.Context, q Request, use func(*Plan, Generat
 		if n := p.LargestUnindexed(); n >= 0 && len(p.Nodes) > len(q.Hosts) { // only an outside seed knows the details
 			p.NotLazy = fmt.Sprintf("layer %s has no index", p.Spec.Blobs[n].Digest)
 		}
-		if p.NotLazy == "" && x.r.HashFiles {
+		if p.NotLazy == "" && x.r.TrustsSelf {
 			p.NotLazy = "index.trust is self"
 		}
 		if res.token != nil {

@@ -45,7 +45,9 @@ type Options struct {
 	PolicyName func() string                                                 // may be nil; see agent.Options
 	Group      func(node string) string
 	ExitCode   func(error) int
-	HashFiles  bool // read an image file first, so that every node can verify what peers send of it
+	// TrustsSelf says that index.trust is self. An image file is then hashed first, so that every node can verify what peers send of it.
+	TrustsSelf    bool
+	TrustAttached bool // index.trust-attached
 }
 
 // A Resolver holds what a node remembers about images between jobs.

@@ -40,11 +40,12 @@ type Config struct {
 	} `mapstructure:"origin"`
 	Pull  string `mapstructure:"pull" help:"when to ask the registry what a tag means: always, missing (unless a version is cached) or never"`
 	Index struct {
-		SpanSize Size   `mapstructure:"span-size" help:"uncompressed bytes between seek points in new layer indexes; 0: 512KiB"`
-		Use      bool   `mapstructure:"use" help:"use a SOCI index that is attached to the image"`
-		Trust    string `mapstructure:"trust" help:"which layer indexes are cached for later jobs: builder, two or self"`
-		Location string `mapstructure:"location" help:"directory or REGISTRY/REPOSITORY that keeps indexes and startup profiles of any image; commands and agents write to it"`
-		Push     bool   `mapstructure:"push" help:"attach new indexes to the image in its registry, with the job user's credentials"`
+		SpanSize      Size   `mapstructure:"span-size" help:"uncompressed bytes between seek points in new layer indexes; 0: 512KiB"`
+		Use           bool   `mapstructure:"use" help:"use a SOCI index that is attached to the image"`
+		Trust         string `mapstructure:"trust" help:"which layer indexes are cached for later jobs: builder, two or self"`
+		TrustAttached bool   `mapstructure:"trust-attached" help:"use an attached index also for an image that is named by its digest or approved by policy.command"`
+		Location      string `mapstructure:"location" help:"directory or REGISTRY/REPOSITORY that keeps indexes and startup profiles of any image; commands and agents write to it"`
+		Push          bool   `mapstructure:"push" help:"attach new indexes to the image in its registry, with the job user's credentials"`
 	} `mapstructure:"index"`
 	Cores int `mapstructure:"cores" help:"CPU cores for commands that open an image themselves (run, mount); 0: automatic"`
 	Run   struct {

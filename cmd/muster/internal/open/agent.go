@@ -215,7 +215,7 @@ func (s *start) copyFromAgent(ctx context.Context, cachedOnly bool) (_ ztoc.Dige
 	o := s.options
 	q := control.StageRequest{
 		Image: s.ref.String(), Platform: o.Platform, Secret: secret, Exact: true, ForCopy: true, Pull: s.pullPolicy(),
-		Condition: control.LeaseCondition{CachedOnly: cachedOnly},
+		Condition: control.LeaseCondition{CachedOnly: cachedOnly}, TrustAttached: true, // only the layers are read
 	}
 	if s.Pulls {
 		q.Job, q.Waited, q.CredentialHelper = s.launch.Job, s.launch.Lookup, credhelper.Elapsed()
@@ -223,6 +223,7 @@ func (s *start) copyFromAgent(ctx context.Context, cachedOnly bool) (_ ztoc.Dige
 	}
 	room := o.Store.Room()
 	options := image.Options{Store: o.Store, Platform: o.Platform, Patience: o.Patience, Progress: o.Progress, Log: debugOnly(o.Log)}
+	options.Trust = image.TrustAttached
 	img, leave, err := s.lease(ctx, q, options)
 	if err != nil {
 		return "", nil, err

@@ -107,7 +107,7 @@ func (p Opener) OwnIndex(ctx context.Context, img origin.Image) *image.ListedInd
 // LocatedIndex looks for an image's index in index.location, and then in the user's index directories. It returns nil if neither has an
 // index. It does not look for indexes attached to the image in the registry. Like Open, it skips a location that responds too slowly.
 func (p Opener) LocatedIndex(ctx context.Context, img origin.Image) *image.ListedIndex {
-	if !p.Config.Index.Use {
+	if !p.Config.Index.Use || p.IndexTrust() == image.TrustBuilt {
 		return nil
 	}
 	asking, cancel := origin.Optional(ctx)
@@ -123,7 +123,8 @@ func (p Opener) LocatedIndex(ctx context.Context, img origin.Image) *image.Liste
 	return p.OwnIndex(ctx, img)
 }
 
-// StartsLazily reports whether every large layer of an image has an index, either attached to the image or found by LocatedIndex.
+// StartsLazily reports whether every large layer of an image has an index, either attached to the image or found by LocatedIndex,
+// that a mount may use.
 func (p Opener) StartsLazily(ctx context.Context, name, platform string) bool {
 	repo, err := p.Repository(name)
 	if err != nil || !p.Config.Index.Use {
@@ -138,7 +139,7 @@ func (p Opener) StartsLazily(ctx context.Context, name, platform string) bool {
 		found = append(found, *located)
 	}
 	return len(found) > 0 && !slices.ContainsFunc(img.Layers, func(l origin.Descriptor) bool {
-		covers := func(x image.ListedIndex) bool { return x.Covers[l.Digest] > 0 }
+		covers := func(x image.ListedIndex) bool { return x.Covers[l.Digest] > 0 && p.IndexTrust().For(img.Ref).Allows(x) }
 		return l.Size >= image.WholeBelow && !slices.ContainsFunc(found, covers)
 	})
 }

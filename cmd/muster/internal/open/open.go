@@ -88,6 +88,10 @@ func (p Opener) Open(ctx context.Context, l *launch.Launch, name string, o image
 	if err != nil {
 		return nil, err
 	}
+	o.Trust = o.Trust.For(ref)
+	if o.ForIndex { // a push corrects a wrong attached index instead of repeating it
+		o.Trust = max(o.Trust, image.TrustCovered)
+	}
 	o.Store, err = p.Config.OpenStore()
 	if err != nil {
 		return nil, err

@@ -1,6 +1,7 @@
 package open
 
 import (
+	"cmp"
 	"context"
 	"log/slog"
 
@@ -14,6 +15,7 @@ import (
 // WithSettings returns o with the fields that the settings determine.
 func (p Opener) WithSettings(o image.Options) (_ image.Options, err error) {
 	o.SpanSize, o.NoIndex = int64(p.Config.Index.SpanSize), !p.Config.Index.Use
+	o.Trust = cmp.Or(p.IndexTrust(), o.Trust)
 	o.Tool, o.Requests, o.Log = "muster "+p.Version, p.Config.Origin.Connections, slog.Default()
 	// In an outage a lease alternates between the agent and the registry, and each change would restart their own limits.
 	o.Patience = p.Config.Origin.Patience
@@ -22,6 +24,14 @@ func (p Opener) WithSettings(o image.Options) (_ image.Options, err error) {
 	}
 	o.IndexLocation, err = p.searchedLocations()
 	return o, err
+}
+
+// IndexTrust returns the rule for published indexes that follows from the settings.
+func (p Opener) IndexTrust() image.IndexTrust {
+	c := p.Config
+	return image.TrustSettings{
+		Self: agent.Trust(c.Index.Trust) == agent.TrustSelf, Attached: c.Index.TrustAttached, HasPolicy: c.Policy.Command != "",
+	}.Trust()
 }
 
 // memberOptions configures a swarm in this process like a direct pull with o.
@@ -40,7 +50,7 @@ func (p Opener) memberOptions(l *launch.Launch, o image.Options) (agent.MemberOp
 	}
 	return agent.MemberOptions{
 		Store: o.Store, Repository: repository, SpanSize: o.SpanSize, NoIndex: o.NoIndex, Tool: o.Tool,
-		IndexLocation: o.IndexLocation, Approve: approve,
+		IndexLocation: o.IndexLocation, Approve: approve, TrustAttached: p.Config.Index.TrustAttached,
 		Trust: agent.Trust(p.Config.Index.Trust), Patience: p.Config.Origin.Patience, ExitCode: p.ExitCode, Log: debugOnly(o.Log),
 	}, err
 }

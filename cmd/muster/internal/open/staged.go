@@ -212,6 +212,7 @@ func (s *start) request(ctx context.Context) (q control.StageRequest, o image.Op
 	o.OnReadWait = nil
 	q = control.StageRequest{Job: s.launch.Job, Image: s.ref.String(), Platform: o.Platform}
 	q.Pull, q.Known, q.KnownAt = s.pullPolicy(), s.known.Digest, s.known.Confirmed
+	q.TrustAttached = s.ref.Digest != "" && o.Trust == image.TrustAttached
 	q.Step = launch.Environment(os.Environ()).InnerFluxJob()
 	q.Secret, err = s.credentials(ctx)
 	return q, o, err

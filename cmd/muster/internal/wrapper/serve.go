@@ -33,6 +33,7 @@ type view struct {
 	Alias    string // the path by which Apptainer accesses the mount; see apptainer.NewAlias
 	Progress bool
 	Silent   bool // print no warnings
+	Trust    image.IndexTrust
 	// StagedOnly says that a mount is of use only if other nodes or the agent share the image.
 	StagedOnly bool
 	// FileVersion is that of a SIF. Equal views share a mount, so this gives a replaced file a new one.
@@ -160,6 +161,7 @@ func (s *server) openImage(ctx context.Context, p tree.Presentation, notes io.Wr
 	s.Source.restore(s.store)
 	o := image.Options{
 		Apptainer: isDocker(uri), AnyCommand: true, Presentation: p, Progress: new(image.Progress), OnFetch: s.export.arrived.signal,
+		Trust:       s.Trust,
 		RequireRoom: isRemote(uri) && !s.opener.UsesAgent(), // or the job would need the registry to its end
 	}
 	defer render.Opening(notes, uri, o.Progress.Snapshot)()

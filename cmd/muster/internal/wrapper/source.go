@@ -153,7 +153,7 @@ func (c *call) lookUp(ctx context.Context, cache apptainer.Cache) (source, error
 // pin puts the step's version into the arguments, so that Apptainer still runs it if muster fails later.
 func (c *call) pin(ref origin.Reference, agreed ztoc.Digest) {
 	fmt.Fprintf(os.Stderr, "muster: %s: %s\n", c.ImageArg(), open.TagMovedWarning)
-	c.Args[c.Image] = pinnedURI(c.ImageArg(), ref, agreed)
+	c.Args[c.Image], c.isPinnedTag = pinnedURI(c.ImageArg(), ref, agreed), true
 }
 
 // stepVersion returns the digest that all nodes of this job step should use for s; see open.StepVersion. It returns s.Digest

@@ -11,6 +11,7 @@ import (
 	"strings"
 
 	"github.com/muster-hpc/muster/agent/control"
+	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/runtime"
 	"github.com/muster-hpc/muster/cmd/muster/internal/container"
@@ -176,7 +177,11 @@ func (c *call) startLazily(ctx context.Context, v view) error {
 }
 
 func (c *call) viewOf(s source) view {
-	return view{Source: s, Progress: c.showsProgress(), Silent: c.isSet("silent")}
+	v := view{Source: s, Progress: c.showsProgress(), Silent: c.isSet("silent")}
+	if c.isPinnedTag || !strings.Contains(c.ImageArg(), "@") { // s.URI may have a digest nevertheless
+		v.Trust = image.TrustAttached
+	}
+	return v
 }
 
 // startShared mounts a SIF that the nodes of a job would otherwise each read from a shared file system.

@@ -61,6 +61,7 @@ type call struct {
 	waited  launch.Waited // and not yet recorded
 	options
 	hasRegistryOptions bool // see applyRegistryOptions
+	isPinnedTag        bool // see pin
 }
 
 // Main does not return if this process was started as apptainer or singularity.

@@ -38,9 +38,9 @@ const (
 
 // A Client finds containerd again for each call. The zero value is ready for Observe.
 type Client struct {
-	mu      sync.Mutex
-	callers []int32                   // process IDs, the latest first
-	layers  map[digest.Digest][]Layer // the last result of Layers, which is never modified
+	mu       sync.Mutex
+	callers  []int32                   // process IDs, the latest first
+	contents map[digest.Digest]Content // of the last Records, by target; never modified
 }
 
 // An Image is a root file system in one namespace, with all its names.

@@ -5,6 +5,8 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"slices"
+	"strings"
 
 	contentapi "github.com/containerd/containerd/api/services/content/v1"
 	imagesapi "github.com/containerd/containerd/api/services/images/v1"
@@ -24,9 +26,27 @@ import (
 // A Layer is a blob of an image, and the diff ID that the image's config gives it.
 type Layer struct{ Digest, DiffID ztoc.Digest }
 
-// Layers returns the layers of each image in any namespace, by the digest of its manifest or index. The snapshotter does not know all
-// of these images, because containerd does not call it for a pull whose snapshots exist.
-func (c *Client) Layers(ctx context.Context) (map[digest.Digest][]Layer, error) {
+// A Record is one name of an image in containerd.
+type Record struct {
+	Name string
+	Content
+}
+
+// Content is what a record's target leads to. It is never modified.
+type Content struct {
+	Manifests []ztoc.Digest // the target, and its children if it is an image index
+	Layers    []Layer
+}
+
+// BeginsWith reports whether the image's lowest layers have the given diff IDs.
+func (c Content) BeginsWith(diffIDs []ztoc.Digest) bool {
+	lowest := c.Layers[:min(len(c.Layers), len(diffIDs))]
+	return slices.EqualFunc(lowest, diffIDs, func(l Layer, id ztoc.Digest) bool { return l.DiffID == id })
+}
+
+// Records lists the images in all namespaces, under the names by which they were pulled. The snapshotter does not know all of them,
+// because containerd does not call it for a pull whose snapshots exist.
+func (c *Client) Records(ctx context.Context) (list []Record, _ error) {
 	conn, err := c.connect()
 	if err != nil {
 		return nil, err
@@ -37,10 +57,10 @@ func (c *Client) Layers(ctx context.Context) (map[digest.Digest][]Layer, error) 
 		return nil, err
 	}
 	c.mu.Lock()
-	known := c.layers
+	known := c.contents
 	c.mu.Unlock()
 	store := contentproxy.NewContentStore(contentapi.NewContentClient(conn))
-	byTarget := map[digest.Digest][]Layer{}
+	byTarget := map[digest.Digest]Content{}
 	for _, ns := range all.Namespaces {
 		ctx := namespaces.WithNamespace(ctx, ns.Name)
 		records, err := imagesapi.NewImagesClient(conn).List(ctx, &imagesapi.ListImagesRequest{})
@@ -48,43 +68,67 @@ func (c *Client) Layers(ctx context.Context) (map[digest.Digest][]Layer, error) 
 			return nil, err
 		}
 		for _, r := range records.Images {
+			if isAddedByCRI(r, records.Images) {
+				continue
+			}
 			target := targetOf(r)
-			if byTarget[target.Digest] == nil {
+			if byTarget[target.Digest].Layers == nil {
 				byTarget[target.Digest] = known[target.Digest]
 			}
-			if byTarget[target.Digest] == nil {
-				byTarget[target.Digest], err = layersOf(ctx, store, target)
+			if byTarget[target.Digest].Layers == nil {
+				byTarget[target.Digest], err = contentOf(ctx, store, target)
 			}
 			if err != nil {
 				return nil, fmt.Errorf("image %s: %w", r.Name, err)
 			}
+			list = append(list, Record{r.Name, byTarget[target.Digest]})
 		}
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.layers = byTarget
-	return byTarget, nil
+	c.contents = byTarget
+	return list, nil
+}
+
+// isAddedByCRI reports whether r is one of the names that the CRI gives an image beside that of its pull: its ID, and its digest in the
+// repository of a tag.
+func isAddedByCRI(r *imagesapi.Image, all []*imagesapi.Image) bool {
+	repository, _, hasDigest := strings.Cut(r.Name, "@")
+	isTagged := func(other *imagesapi.Image) bool {
+		return strings.HasPrefix(other.Name, repository+":") && other.Target.GetDigest() == r.Target.GetDigest()
+	}
+	isID := strings.HasPrefix(r.Name, "sha256:") && slices.ContainsFunc(all, func(other *imagesapi.Image) bool {
+		return other != r && other.Target.GetDigest() == r.Target.GetDigest()
+	})
+	isDigestOfTag := hasDigest && r.Labels["io.cri-containerd.image"] == "managed" && slices.ContainsFunc(all, isTagged)
+	return isID || isDigestOfTag
 }
 
 func targetOf(r *imagesapi.Image) ocispec.Descriptor {
 	return ocispec.Descriptor{MediaType: r.Target.GetMediaType(), Digest: digest.Digest(r.Target.GetDigest()), Size: r.Target.GetSize()}
 }
 
-// layersOf returns nil for an artifact, an image of another platform, and one that has just been removed.
-func layersOf(ctx context.Context, store content.Provider, target ocispec.Descriptor) ([]Layer, error) {
+// contentOf returns no layers for an artifact, an image of another platform, and one that has just been removed.
+func contentOf(ctx context.Context, store content.Provider, target ocispec.Descriptor) (c Content, _ error) {
 	manifest, err := images.Manifest(ctx, store, target, platforms.Default())
 	var diffIDs []digest.Digest
 	if err == nil && images.IsConfigType(manifest.Config.MediaType) {
 		diffIDs, err = images.RootFS(ctx, store, manifest.Config)
 	}
+	var children []ocispec.Descriptor
+	if err == nil && images.IsIndexType(target.MediaType) {
+		children, err = images.Children(ctx, store, target)
+	}
 	_, isMalformed := errors.AsType[*json.SyntaxError](err)
 	_, isOtherDocument := errors.AsType[*json.UnmarshalTypeError](err)
 	if errdefs.IsNotFound(err) || isMalformed || isOtherDocument {
-		return nil, nil
+		return c, nil
 	}
-	var layers []Layer
+	for _, d := range append(children, target) {
+		c.Manifests = append(c.Manifests, ztoc.Digest(d.Digest))
+	}
 	for i := range min(len(diffIDs), len(manifest.Layers)) {
-		layers = append(layers, Layer{ztoc.Digest(manifest.Layers[i].Digest), ztoc.Digest(diffIDs[i])})
+		c.Layers = append(c.Layers, Layer{ztoc.Digest(manifest.Layers[i].Digest), ztoc.Digest(diffIDs[i])})
 	}
-	return layers, err
+	return c, err
 }

@@ -52,6 +52,8 @@ func (d *Daemon) agentOptions() (agent.Options, error) {
 		Trust:    agent.Trust(cfg.Index.Trust),
 		Push:     cfg.Index.Push,
 
+		TrustAttached: cfg.Index.TrustAttached,
+
 		RequireLazy: cfg.Containerd.RequireLazy,
 		Trees:       cfg.Containerd.Trees,
 		Unpack:      cfg.Containerd.Unpack,

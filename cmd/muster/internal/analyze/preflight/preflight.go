@@ -133,6 +133,7 @@ type Options struct {
 	// Located looks up an image's index in index.location and in the user's index directories, and returns nil if there is none.
 	// The field is optional.
 	Located func(context.Context, origin.Image) *image.ListedIndex
+	Trust   image.IndexTrust
 }
 
 // Run checks an image, or each image of a job file. An image that cannot be used has both a result and an error.
@@ -185,6 +186,10 @@ func (o Options) check(ctx context.Context, ref string, price float64) (*Result,
 	indexes, reason, err := image.ListAttached(ctx, repo, img)
 	if err != nil {
 		return nil, err
+	}
+	if len(indexes) > 0 && !o.Trust.For(img.Ref).Allows(indexes[0]) {
+		indexes, reason = nil, "its attached index is not trusted for this name and these settings"
+		p.add(levelNote, "%s; for a digest or with policy.command, use 'muster index push' with --soci-v2-tag or --to-location", reason)
 	}
 	var index image.ListedIndex
 	if p.IndexReason = reason; len(indexes) > 0 {

@@ -94,6 +94,7 @@ func (a Stager) request(ctx context.Context, j jobhooks.Job, secret map[string]s
 		Here: true, Secret: secret, Revision: j.Revision, OwnFiles: a.SharedDir, Step: a.Step, Waited: time.Since(a.Since),
 	}
 	q.ForStep, q.CredentialHelper, q.Pull = a.ForStep, a.CredentialHelper, cmp.Or(j.Pull, a.Pull)
+	q.TrustAttached = j.FromTag
 	report, err := a.Client.Stage(ctx, q, func(e control.StageEvent) {
 		for _, h := range e.Hosts {
 			o.Mount, o.Ready, o.Offline, o.Fallback = h.Mount, h.Ready, h.Offline, h.Fallback

@@ -48,6 +48,7 @@ func (r *Hooks) imageToSave(ctx context.Context, s *step, tree string) (savedIma
 	}
 	if staged.State.Reused > 0 {
 		j.Image, j.Revision = ref.WithDigest(staged.Digest).String(), exactRevision // the tag may have moved
+		j.FromTag = j.FromTag || ref.Digest == ""
 		if tree, err = r.stageAsUser(ctx, s, j); err != nil {
 			return savedImage{}, err
 		}

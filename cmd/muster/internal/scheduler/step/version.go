@@ -36,7 +36,7 @@ func (r *Hooks) stageJobsVersion(ctx context.Context, s *step, j jobhooks.Job) (
 	}
 	resolvesAgain := func() bool { return j.Revision != "" || !r.isOnAllNodes(ctx, s, ref) }
 	if recorded != "" && job.OwnedDir(dir, s.UID) && resolvesAgain() {
-		j.Image = ref.WithDigest(ztoc.Digest(recorded)).String()
+		j.Image, j.FromTag = ref.WithDigest(ztoc.Digest(recorded)).String(), true
 		return r.stageAsUser(ctx, s, j)
 	}
 	isOfWholeJob := recorded != "" || len(s.Hosts) == s.JobNodes
