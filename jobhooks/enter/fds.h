@@ -28,11 +28,11 @@ static inline void fds_close_extra(void)
 			close(fd);
 }
 
-// fds_send sends n descriptors over a Unix socket. It returns 0 on success.
-static inline int fds_send(int sock, const int *fds, int n)
+// fds_send_with sends one byte and n descriptors over a Unix socket. It returns 0 on success.
+static inline int fds_send_with(int sock, char c, const int *fds, int n)
 {
 	union fds_control control = { .space = { 0 } };
-	struct iovec byte = { .iov_base = "", .iov_len = 1 };
+	struct iovec byte = { .iov_base = &c, .iov_len = 1 };
 	struct msghdr m = { .msg_iov = &byte, .msg_iovlen = 1, .msg_control = &control };
 
 	m.msg_controllen = CMSG_SPACE(n * sizeof(int));
@@ -41,6 +41,11 @@ static inline int fds_send(int sock, const int *fds, int n)
 	control.header.cmsg_len = CMSG_LEN(n * sizeof(int));
 	memcpy(CMSG_DATA(&control.header), fds, n * sizeof(int));
 	return sendmsg(sock, &m, MSG_NOSIGNAL) != 1;
+}
+
+static inline int fds_send(int sock, const int *fds, int n)
+{
+	return fds_send_with(sock, 0, fds, n);
 }
 
 // fds_peek duplicates the descriptors of a queued message, which stays queued. It returns 0 on success.

@@ -14,9 +14,9 @@
 
 #include "fds.h"
 
-// save_request sends muster the container's root without the mounts on it, and dir unless that is NULL. It waits for the
+// save_request sends muster the container's root without the mounts on it, dir unless that is NULL, and whether the task has failed. It waits for the
 // answer: an error, or "ok", which may be followed by a NUL and a warning.
-static inline int save_request(const char *name, const char *dir)
+static inline int save_request(const char *name, const char *dir, int task_failed)
 {
 	struct sockaddr_un to = { .sun_family = AF_UNIX };
 	int length = snprintf(to.sun_path + 1, sizeof to.sun_path - 1, "%.100s", name); // an abstract address
@@ -25,7 +25,7 @@ static inline int save_request(const char *name, const char *dir)
 	char answer[1024] = "";
 
 	if (sock < 0 || fds[0] < 0 || fds[1] < 0 || connect(sock, (struct sockaddr *)&to, offsetof(struct sockaddr_un, sun_path) + 1 + length) ||
-	    fds_send(sock, fds, dir ? 2 : 1) || recv(sock, answer, sizeof answer - 1, MSG_WAITALL) < 0)
+	    fds_send_with(sock, task_failed, fds, dir ? 2 : 1) || recv(sock, answer, sizeof answer - 1, MSG_WAITALL) < 0)
 		snprintf(answer, sizeof answer, "%m");
 	if (!strcmp(answer, "ok")) {
 		if (answer[sizeof "ok"])
@@ -109,7 +109,7 @@ static inline void save_supervise(const char *name, const char *dir, int relay)
 	}
 	if (guard > 0 && !kill(guard, SIGKILL))
 		waitpid(guard, NULL, 0);
-	failed = save_request(name, dir);
+	failed = save_request(name, dir, status != 0);
 	if (WIFSIGNALED(status)) {
 		prctl(PR_SET_DUMPABLE, 0, 0, 0, 0); // keep the task's own core file
 		signal(WTERMSIG(status), SIG_DFL);

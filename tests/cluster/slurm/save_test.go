@@ -59,6 +59,21 @@ func TestSaveWithBackgroundProcess(t *testing.T) {
 		`echo ../*.sqsh`), "600", "mine", values, values, "beside", "../linked.sqsh")
 }
 
+// A step that fails or is cancelled keeps the file of an earlier step, and its own work too.
+func TestSaveOfFailedTasks(t *testing.T) {
+	t.Parallel()
+	c := newCluster(t, slurm.Options{Nodes: 1})
+	save := "srun --image=" + c.shell("base") + " --image-save=env.sqsh "
+	const show = `for f in env.sqsh env.sqsh.failed; do srun --image=./$f sh -c 'read w </which; echo $w'; done`
+	c.same(c.script(
+		save+`sh -c 'echo first >/which; exit 1' 2>/dev/null || echo env.*`,
+		save+`sh -c 'echo good >/which' 2>/dev/null`,
+		save+`sh -c 'echo half >/which; exit 1' 2>&1 | grep -o 'saved as .*/env.sqsh.failed' | wc -l`, show,
+		save+`sh -c 'echo cancelled >/which; : >ready; while :; do :; done' 2>/dev/null &`,
+		`until [ -e ready ]; do sleep 0.1; done; scancel -s TERM $SLURM_JOB_ID.5; wait`, show),
+		"env.sqsh", "1", "good", "half", "good", "cancelled")
+}
+
 // A job's --image-save is never overwritten or skipped in silence.
 func TestSaveOfAJob(t *testing.T) {
 	t.Parallel()

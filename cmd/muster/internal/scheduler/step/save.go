@@ -44,6 +44,7 @@ type saver struct {
 	named       *namedContainer
 	replaceable hostpath.Version // the version of path that may be replaced without a warning
 	holder      atomic.Int64     // the process that holds the container; set before the tasks start
+	hasFailed   bool             // one of the tasks on this node
 	listener    *net.UnixListener
 	cancel      context.CancelFunc
 	done        chan struct{}
@@ -100,10 +101,12 @@ func (v *saver) serve(ctx context.Context, running int) {
 		warning := ""
 		task, err := receiveTask(c)
 		if err == nil {
-			if running--; running <= 0 {
+			v.hasFailed = v.hasFailed || task.hasFailed
+			running--
+			if running <= 0 {
 				warning, err = v.save(ctx, task)
 			}
-			if running <= 0 && err == nil && !v.inContainer {
+			if running <= 0 && err == nil && !v.inContainer && !v.hasFailed {
 				v.named.noteSaved(v.path)
 			}
 			_, _ = task.root.Close(), task.dir.Close()
@@ -122,6 +125,7 @@ type endedTask struct {
 	root, dir *os.File // dir is nil unless it was asked for
 	umask     fs.FileMode
 	pid       int // of the process that reports its end
+	hasFailed bool
 }
 
 func receiveTask(c *net.UnixConn) (t endedTask, err error) {
@@ -130,8 +134,8 @@ func receiveTask(c *net.UnixConn) (t endedTask, err error) {
 		return t, os.ErrPermission
 	}
 	_ = c.SetReadDeadline(time.Now().Add(time.Minute))
-	oob := make([]byte, unix.CmsgSpace(2*4))
-	_, n, _, _, err := c.ReadMsgUnix(make([]byte, 1), oob)
+	failed, oob := make([]byte, 1), make([]byte, unix.CmsgSpace(2*4))
+	_, n, _, _, err := c.ReadMsgUnix(failed, oob)
 	if err != nil {
 		return t, err
 	}
@@ -142,7 +146,7 @@ func receiveTask(c *net.UnixConn) (t endedTask, err error) {
 	if len(fds) == 0 {
 		return t, errors.New("the task sent no root directory")
 	}
-	t = endedTask{root: os.NewFile(uintptr(fds[0]), "root"), umask: umaskOf(who.PID), pid: int(who.PID)}
+	t = endedTask{root: os.NewFile(uintptr(fds[0]), "root"), umask: umaskOf(who.PID), pid: int(who.PID), hasFailed: failed[0] != 0}
 	if len(fds) > 1 {
 		t.dir = os.NewFile(uintptr(fds[1]), "directory")
 	}
