@@ -25,10 +25,18 @@ type Features struct {
 	Host     string `json:"host"`
 	User     int    `json:"uid"`
 
-	Fuse       bool   `json:"fuse"`            // /dev/fuse can be opened
-	FuseHelper string `json:"fusermount"`      // path, "" when not installed
-	Overlay    bool   `json:"overlay"`         // the kernel has overlayfs
-	UserNS     bool   `json:"user_namespaces"` // this user may make them
+	Fuse       bool          `json:"fuse"`            // /dev/fuse can be opened
+	FuseHelper string        `json:"fusermount"`      // path, "" when not installed
+	Overlay    bool          `json:"overlay"`         // the kernel has overlayfs
+	UserNS     bool          `json:"user_namespaces"` // this user may make them
+	Runtimes   []runtimeInfo `json:"runtimes"`        // only "builtin"
+}
+
+type runtimeInfo struct {
+	Name    string `json:"name"`
+	Path    string `json:"path"`    // empty
+	Version string `json:"version"` // empty
+	Usable  bool   `json:"usable"`
 }
 
 // Probe finds the features of this node.
@@ -46,6 +54,7 @@ func Probe(ctx context.Context, version string) Features {
 	f.FuseHelper, _ = exec.LookPath("fusermount3")
 	f.Overlay = hasOverlay(f.Kernel)
 	f.UserNS = mayUnshareUser(ctx)
+	f.Runtimes = []runtimeInfo{{Name: "builtin", Usable: f.User == 0 || f.UserNS}}
 	return f
 }
 
