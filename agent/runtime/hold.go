@@ -28,10 +28,8 @@ type Holding struct {
 	wire    *wire
 	done    chan error
 	layer   *share   // nil without HoldOptions.Layer
-	upper   *os.File // the overlay's upper directory; nil if it could not be opened
 	scratch *scratch // nil if the layer is not in one
 	limit   Limit
-	initial *layerSnapshot // nil with HoldOptions.Layer
 }
 
 // HoldOptions say what the root is made of, besides the host's /dev, /proc and /sys.
@@ -50,6 +48,8 @@ type HoldOptions struct {
 	// Scratch is a directory for a temporary layer, on kernels that need one on disk; /tmp is the second choice. The
 	// caller must then obey MustStay.
 	Scratch string `json:",omitempty"`
+	// Caches stay writable in a read-only root, as /tmp and /var/tmp do. A relative path starts at the home directory.
+	Caches []string `json:",omitempty"`
 	// Home is created if it is missing and the root allows that.
 	Home string `json:",omitempty"`
 	// Covers are mounted over directories of the host, before the sources of Binds and Optional are opened.
@@ -110,7 +110,7 @@ type holdSetup struct {
 
 func (h *Holding) setup(ctx context.Context, setup holdSetup) (err error) {
 	o := setup.Options
-	if o.Scratch != "" {
+	if o.Scratch != "" && !o.ReadOnly { // a step's temporary directories are the host's
 		h.scratch = newScratch(o, o.Scratch, privateDir)
 	}
 	var overlay *os.File
@@ -122,10 +122,7 @@ func (h *Holding) setup(ctx context.Context, setup holdSetup) (err error) {
 	}
 	setup.Caller = callerAccount(ctx)
 	m, err := h.wire.call(ctx, message{Hold: &setup, Scratch: h.scratch.path()}, overlay)
-	h.upper, h.limit = m.file(0), m.Limit
-	if o.Layer == "" {
-		h.initial = snapshotLayer(h.Written(), cmp.Or(o.Workdir, "/"))
-	}
+	h.limit = m.Limit
 	if h.limit != NoLimit { // the kernel has refused the scratch directory
 		h.scratch.Close()
 		h.scratch = nil
@@ -148,18 +145,6 @@ func joinLayer(ctx context.Context, dir string) (*share, *os.File, error) {
 	return rendezvousFor("layer", fmt.Sprint(st.Dev, st.Ino)).join(ctx)
 }
 
-// Written returns a directory with the files that were written to the root outside its binds, or "" if that is not
-// known. The path is valid in this process until Close.
-func (h *Holding) Written() string {
-	if h.upper == nil {
-		return ""
-	}
-	return proc(h.upper)
-}
-
-// Discarded is like Session.Discarded, for tasks with the environment env. It returns "" if HoldOptions.Layer keeps the files.
-func (h *Holding) Discarded(env []string) string { return h.initial.describeChanges(env) }
-
 // MustStay reports whether Close removes the writable layer, so that it must wait until no process uses the root.
 func (h *Holding) MustStay() bool { return h.scratch != nil }
 
@@ -171,8 +156,6 @@ func (h *Holding) Close() {
 	defer h.scratch.Close()
 	defer h.layer.Close()
 	_ = h.wire.Close()
-	_ = h.upper.Close()
-	h.initial.close()
 	_ = h.process.Kill() // it may hang in a directory of the host's that does not answer
 	select {
 	case <-h.done:
@@ -224,11 +207,10 @@ func (s *stage) serveHold() error {
 	if _, _, err := s.buildRoot(layer, m.file(0), ""); err != nil {
 		return err
 	}
-	upper, _ := openPath(unix.AT_FDCWD, s.upper, unix.O_DIRECTORY) // only for warnings
 	if err := s.pivot(); err != nil {
 		return err
 	}
-	if err := s.wire.send(message{Mounted: true, Limit: s.limit}, upper); err != nil {
+	if err := s.wire.send(message{Mounted: true, Limit: s.limit}); err != nil {
 		return err
 	}
 	serveClones(s.wire, "/")

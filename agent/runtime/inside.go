@@ -88,7 +88,6 @@ type stage struct {
 	noOverlay bool                // the root is the image's own mount
 	covers    []*os.File          // the file systems of makeRoom
 	scratch   *os.File            // the front's directory for the writable layer, if any
-	upper     string              // the overlay's upper directory
 	limit     Limit
 
 	streams  streamAccess

@@ -42,6 +42,7 @@ func (s *stage) buildRoot(layer string, shared *os.File, who string) (p process,
 	if err := s.makeWorkdir(s.spec.Workdir); err != nil {
 		return p, "", err
 	}
+	s.keepWritable(p, home)
 	return p, home, s.seal()
 }
 
@@ -53,7 +54,6 @@ func (s *stage) mountWritable(layer string, shared *os.File) error {
 	if err := attachClone(shared, s.root); err != nil {
 		return err
 	}
-	s.upper = filepath.Join(layer, "upper")
 	// The other container's root may be read-only.
 	err := mountFS("", s.root, "", unix.MS_REMOUNT|unix.MS_BIND|unix.MS_NODEV|unix.MS_NOSUID, "")
 	if errors.Is(err, unix.EPERM) {
@@ -118,7 +118,6 @@ func (s *stage) mountOverlay(layer string, preferred ...string) error {
 	}
 	for _, v := range append(preferred, variants...) {
 		if err = mountFS(source, s.root, "overlay", flags, base+v); err == nil {
-			s.upper = upper
 			return nil
 		}
 		if !errors.Is(err, unix.EINVAL) && !errors.Is(err, unix.EPERM) && !errors.Is(err, unix.ENODEV) {

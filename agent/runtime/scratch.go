@@ -44,7 +44,7 @@ func scratchPrefix(uid int) string { return fmt.Sprintf(".muster-layer-%d-", uid
 // newScratch returns a scratch in the first suitable one of dirs, or nil if the layer belongs in memory. It does if it has
 // a size limit, which a directory could not enforce.
 func newScratch(o HoldOptions, dirs ...string) *scratch {
-	if o.Layer != "" || o.ReadOnly || o.WritableSize > 0 || os.Geteuid() == 0 || tmpfsHasUserAttributes() {
+	if o.Layer != "" || o.WritableSize > 0 || os.Geteuid() == 0 || tmpfsHasUserAttributes() {
 		return nil
 	}
 	for _, dir := range dirs {

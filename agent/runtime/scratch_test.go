@@ -57,7 +57,6 @@ func TestLayerIsOnDiskWithoutTmpfsAttributes(t *testing.T) {
 	}
 	layer := h.scratch.path()
 	wantInFile(t, layer+"/upper/new", "on disk")
-	wantInFile(t, h.Written()+"/new", "on disk")
 	h.Close()
 	if _, err := os.Stat(layer); err == nil {
 		t.Error("Close has left the layer")

@@ -320,7 +320,7 @@ func TestRequireLazy(t *testing.T) {
 
 func TestUsersGainNothing(t *testing.T) {
 	c := newCLI(t, visitor, images.RunConfig{User: "worker"})
-	out := c.ok("run", "-w", "/srv", c.image, "sh", "-c",
+	out := c.ok("run", "--writable", "-w", "/srv", c.image, "sh", "-c",
 		"id -u; ./suid -u; ./capable -u; grep -h ^CapEff /proc/self/status; cat /srv/file; touch /srv/mine && echo mine; mount -t tmpfs none /srv 2>/dev/null || echo no mount")
 	want := fmt.Sprintf("%d\n%d\n%d\nCapEff:\t0000000000000000\ncontent\nmine\nno mount\n", visitor, visitor, visitor)
 	if out != want {

@@ -36,7 +36,7 @@ var foreignRunFlags = map[string]string{
 	"interactive":    "leave it out: standard input is always passed on",
 	"rm":             "leave it out: the container is always removed",
 	"cleanenv":       "use --dialect docker, which does not pass your environment",
-	"writable-tmpfs": "leave it out: writes to the image are kept in memory",
+	"writable-tmpfs": "use --writable",
 	"network":        "it is not supported: the container has the node's network",
 	"p":              "it is not supported: the container has the node's network",
 }

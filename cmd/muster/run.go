@@ -32,8 +32,8 @@ A tag means what its registry says now. --pull=missing starts a cached version w
 and --pull=never fails if there is none.
 
 The command sees the image, a minimal /dev, and the host's processes, network,
-/dev/shm, /sys (read-only), /etc/resolv.conf and /etc/hosts. Writes to the image are kept
-in memory and discarded. Use --bind for home and scratch directories.
+/dev/shm, /sys (read-only), /etc/resolv.conf and /etc/hosts. The image is read-only, except
+for its temporary and cache directories. Use --bind for home and scratch directories.
 
 The command stays in your process group, with your terminal and open file descriptors.
 Processes that it leaves in the background keep running, and keep the image mounted.
@@ -77,13 +77,14 @@ and user namespaces.`,
 	fl.StringVar(&r.GPUs, "gpus", "", "GPUs to add: all, a count, or device=ID[,ID…] with indexes, UUIDs or CDI names")
 	fl.BoolVar(&r.NoRank, "no-rank", false, "run in isolation even under mpiexec, srun or flux run (not for MPI programs)")
 	fl.BoolVar(&r.PrivatePIDs, "pid", false, "give the command a private PID namespace")
-	fl.BoolVar(&r.ReadOnly, "read-only", false, "make the root file system read-only; bind mounts and /dev/shm stay writable")
+	fl.BoolVar(&r.Writable, "writable", false, "allow writes to the image, which are discarded at the end")
+	fl.BoolVar(&r.ReadOnly, "read-only", false, "keep the image read-only, as it is by default")
 	fl.StringVarP(&r.TTY, "tty", "t", "auto", "allocate a second terminal: true, false, or auto (if the command cannot share yours)")
 	fl.Lookup("tty").NoOptDefVal = "true"
 	fl.StringVar(&r.Report, "report", "", "write a JSON report of how the image was opened and what was fetched to this file")
 	fl.StringVar(&r.SELinux, "selinux-context", "", "SELinux context of the image's files")
 	fl.String("runtime", "", "same as --run-runtime, which has no effect")
-	markAdvanced(c, "app", "dialect", "no-rank", "report", "runtime", "selinux-context")
+	markAdvanced(c, "app", "dialect", "no-rank", "read-only", "report", "runtime", "selinux-context")
 	c.PreRun = func(cmd *cobra.Command, _ []string) {
 		if r, _ := cmd.Flags().GetString("runtime"); r != "" {
 			a.cfg.Run.Runtime = r

@@ -20,7 +20,6 @@ import (
 	"time"
 
 	"github.com/muster-hpc/muster/agent/runtime"
-	"github.com/muster-hpc/muster/cmd/internal/sharedfs"
 )
 
 // patience bounds the making of a root. Directories of the host that do not answer are muster's to complain of.
@@ -38,25 +37,12 @@ func main() {
 		os.Exit(1)
 	}
 	defer h.Close()
-	watcher := sharedfs.Watch(h, s.Hold, s.Env, sharedfs.SlurmOptions)
-	if watcher != nil || h.MustStay() {
+	if h.MustStay() { // the prolog of an earlier release describes a writable root
 		signal.Ignore(syscall.SIGHUP, syscall.SIGINT, syscall.SIGQUIT, syscall.SIGTERM) // they are meant for the tasks
-	}
-	if watcher != nil {
-		fmt.Println("watch ")
-	}
-	if h.MustStay() {
 		fmt.Println("stay ")
 	}
 	if err := h.Tell(os.Stdout, s.Env); err != nil {
 		return
-	}
-	if watcher != nil {
-		watcher.Report(os.Stdin)
-		if !h.MustStay() {
-			return
-		}
-		_ = syscall.Shutdown(syscall.Stdin, syscall.SHUT_WR)
 	}
 	_, _ = io.Copy(io.Discard, os.Stdin) // until the plug-in has opened the namespaces, or with "stay" until the step ends
 }

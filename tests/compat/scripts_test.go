@@ -96,7 +96,7 @@ var scripts = []script{
 		CALLER=1 muster run -e CALLER -e FROM=flag -e EMPTY= $APP sh -c 'echo $CALLER $FROM ${EMPTY-unset}'
 		muster run -u app -w /tmp $APP sh -c 'id; pwd; echo $HOME'
 		echo input | muster run $APP cat
-		mkdir d; muster run -b $PWD/d:/out $APP sh -c 'echo result >/out/f; echo lost >/f'; cat d/f
+		mkdir d; muster run -b $PWD/d:/out $APP sh -c 'echo result >/out/f'; cat d/f
 		muster run -b $PWD/d:/out:ro $APP sh -c 'echo x >/out/f' # fails
 		mkdir a,b; muster run -b $PWD/a,b:/out $APP ls -d /out
 		muster run -b d:/out $APP cat /out/f

@@ -27,7 +27,7 @@ func TestContainerEqualsContainer(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			h := newHost(t, 0)
-			cmd := h.command("run", "--bind", self()+":/walker:ro", "--env", asUser+"="+inside, "--user", "0:0", "--workdir", "/", "--entrypoint", "/walker", image(t, name))
+			cmd := h.command("run", "--writable", "--bind", self()+":/walker:ro", "--env", asUser+"="+inside, "--user", "0:0", "--workdir", "/", "--entrypoint", "/walker", image(t, name))
 			got := h.inside(cmd)
 
 			u := h.unpacked(name)

@@ -112,6 +112,7 @@ var sameOutput = []string{
 	`for i in 1 2 3; do $RUN sh -c 'echo $$'; done | sort -u | wc -l`,
 	`$RUN sh -c "grep -qs bash /proc/$$/comm && echo visible || echo hidden"; :`,
 	inScript(`trap 'echo signalled' URG; $RUN sh -c 'kill -URG 0'; echo end`),
+	`$RUN sh -c 'echo >/opt/site/new && echo written || echo refused' 2>/dev/null`,
 	`file=$($RUN mktemp); dirname $file; rm $file`,
 }
 
@@ -151,14 +152,6 @@ func TestRunIsAnOrdinaryCommand(t *testing.T) {
 			} {
 				if got := outputOf(t, muster, line); got != "saved\n" {
 					t.Errorf("%s\nprints %q", line, got)
-				}
-			}
-			// run.md lists these differences.
-			for _, c := range []struct{ line, muster, apptainer string }{
-				{`$RUN sh -c 'echo >/opt/site/new && echo written || echo refused' 2>/dev/null`, "written\n", "refused\n"},
-			} {
-				if got, other := outputOf(t, muster, c.line), outputOf(t, apptainer, c.line); got != c.muster || other != c.apptainer {
-					t.Errorf("%q\nmuster    %q\nApptainer %q", c, got, other)
 				}
 			}
 		})

@@ -57,7 +57,7 @@ func TestMPIRing(t *testing.T) {
 func (h *host) startRank(n int, ref string) (*running, []string) {
 	h.t.Helper()
 	h.env = []string{fmt.Sprint("PMI_RANK=", n), "PMI_SIZE=4"}
-	r := h.start("run", "-e", "TMPDIR", ref, "sh", "-ec", `test ! -e /mine; : >/mine; trap 'id >/dev/null; exit 7' USR1
+	r := h.start("run", "-e", "TMPDIR", ref, "sh", "-ec", `test ! -e /tmp/mine; : >/tmp/mine; trap 'id >/dev/null; exit 7' USR1
 		echo $(readlink /proc/self/ns/pid /proc/self/ns/user; grep -om1 'muster-root-[0-9]*' /proc/mounts) rank $PMI_RANK
 		while :; do sleep 0.05; done`)
 	eventually(h.t, "the rank starts", func() bool { return strings.HasSuffix(r.out.String(), fmt.Sprintln("rank", n)) })

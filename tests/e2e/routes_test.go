@@ -129,7 +129,7 @@ func TestAwkwardImageAndCaller(t *testing.T) {
 		caller := `mkdir ~/gone && cd ~/gone && rmdir ~/gone && umask 077 &&
 			exec env --block-signal=USR1,TERM --ignore-signal=HUP,CONT,PIPE,CHLD APPTAINER_BIND=/nowhere "$@" 3<"$0" 6<"$0"`
 		h.program("sh", "-c", caller, input, binary, "run", "--entrypoint", "", "-b", input+":/tmp/a,b", "-b", input+":/dev/x", ref,
-			"sh", "-c", `echo $0; pwd; umask; cat <&3; cat <&6; cat /tmp/a,b /dev/x; : >/new >/dev/null; grep -c ^app: /etc/passwd`,
+			"sh", "-c", `echo $0; pwd; umask; cat <&3; cat <&6; cat /tmp/a,b /dev/x; : >/tmp/new >/dev/null; grep -c ^app: /etc/passwd`,
 		).expect(t, "sh\n/work\n0022\nin\nin\nin\nin\n1\n")
 		h.program("sh", "-c", caller, input, binary, "run", "--entrypoint", "grep", ref, "-E", "^Sig(Blk|Ign)", "/proc/self/status").
 			expect(t, "SigBlk:\t0000000000000000\nSigIgn:\t0000000000000001\n") // SIGHUP, as under nohup

@@ -131,10 +131,8 @@ func TestRunPassesOn(t *testing.T) {
 				t.Errorf("a read-only bind was written through: %q", b)
 			}
 
-			is("writing", run(ref, "sh", "-c", "echo new > /root-file && echo more >> /etc/passwd && rm /usr/bin/cat && mkdir -p /opt/a/b && cat /root-file 2>/dev/null || echo gone"), "gone")
+			is("writing", run("--writable", ref, "sh", "-c", "echo new > /root-file && echo more >> /etc/passwd && rm /usr/bin/cat && mkdir -p /opt/a/b && cat /root-file 2>/dev/null || echo gone"), "gone")
 			is("after it", run(ref, "sh", "-c", "ls /root-file /opt/a 2>/dev/null; grep -c more /etc/passwd; ls /usr/bin/cat"), "0\n/usr/bin/cat")
-			is("--read-only", run("--read-only", ref, "sh", "-c", "(echo x > /file) 2>/dev/null || echo refused; (echo x > /usr/file) 2>/dev/null || echo refused"), "refused\nrefused")
-			is("/tmp with --read-only", run("--read-only", ref, "sh", "-c", "(echo x > /tmp/file) 2>/dev/null || echo refused"), "refused")
 			h.clean("runs")
 		})
 	}

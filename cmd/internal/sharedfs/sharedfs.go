@@ -1,6 +1,5 @@
-// Package sharedfs finds a node's shared file systems. It also detects misdirected writes, for example when a container writes to /scratch
-// but the node's /scratch is not mounted in the container. Only Contains can block on an unresponsive file server. The other functions read
-// only mount tables, the symbolic links in / and the container's writable layer.
+// Package sharedfs finds a node's shared file systems. Only Contains can block on an unresponsive file server. The other functions read
+// only mount tables and the symbolic links in /.
 package sharedfs
 
 import (

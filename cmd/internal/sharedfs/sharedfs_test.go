@@ -1,11 +1,9 @@
 package sharedfs
 
 import (
-	"bytes"
 	"os"
 	"path/filepath"
 	"slices"
-	"strings"
 	"testing"
 
 	"github.com/muster-hpc/muster/internal/hostpath"
@@ -46,28 +44,6 @@ func TestSharedFileSystems(t *testing.T) {
 	bound := []string{"/ceph/", "/fuse fs", "/gpfs", "/home/ada", "/lus", "/mnt", "/proj", "/scratch", "/weka", "/work"}
 	if got := Paths(Outside(mounts, bound)); !slices.Equal(got, []string{"/home", "/lustre"}) {
 		t.Errorf("not bound: %q", got)
-	}
-}
-
-func TestReportNamesNewFiles(t *testing.T) {
-	layer := t.TempDir()
-	create := func(paths ...string) {
-		for _, path := range paths {
-			if err := os.MkdirAll(filepath.Dir(layer+path), 0o755); err != nil {
-				t.Fatal(err)
-			}
-			if err := os.WriteFile(layer+path, nil, 0o644); err != nil {
-				t.Fatal(err)
-			}
-		}
-	}
-	create("/a/earlier", "/b/earlier")
-	w := watch(layer, []Mount{{"/a", "nfs"}, {"/b", "nfs"}, {"/c", "nfs"}}, SlurmOptions)
-	create("/b/x\npid 2", "/b/y", "/elsewhere")
-	plugin := bytes.NewBufferString("\x00")
-	w.Report(plugin)
-	if got := plugin.String(); strings.Count(got, "\n") != 1 || !strings.HasPrefix(got, `say "/b/x\npid 2" and other files are discarded`) {
-		t.Errorf("got %q", got)
 	}
 }
 

@@ -3,7 +3,7 @@
 //  1. shell.init (as the user, once per job and node) sends the shell's job information to "muster hook flux step". That
 //     answers with environment variables and namespaces (../../enter/enter.h), or says that the job runs on the host.
 //  2. task.exec (in each task, between fork and exec) joins the namespaces.
-//  3. task.exit (after the last task) prints muster's warnings about discarded files.
+//  3. task.exit (after the last task) lets muster release the mounts of this job alone.
 //
 // If 1 or 2 fails, no task runs, unless the job has asked only for shared directories. All other decisions are made in
 // muster. lua.d/muster.lua loads the plug-in:

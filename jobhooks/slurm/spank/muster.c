@@ -6,7 +6,7 @@
 //  2. user_init (as the user, once per step) has muster create the container, and opens its namespaces.
 //  3. task_init_privileged (root, in each task) copies the mounts that job_container/tmpfs gives only to tasks.
 //  4. task_init (as the user, in each task) writes the task's plan, and hands it to the launcher or carries it out.
-//  5. task_exit (root, after the last task) prints muster's warnings about discarded files.
+//  5. task_exit (root, after the last task) lets muster release the mounts of this step alone.
 //  6. exit (root) removes the file of step 1 if muster has released the job, whose epilog may be over.
 //
 // A step that has only shared directories goes the same way, into namespaces with the host's mounts. If muster cannot create

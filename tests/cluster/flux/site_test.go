@@ -13,10 +13,8 @@ func TestFluxSite(t *testing.T) {
 	in.root(controller, in.Hosts[0])
 	in.root(site.DeadFileSystem("early")+node+"; grep -q /srv/early /etc/muster/agent.yaml\n"+site.DeadFileSystem("late"), in.Hosts[1:]...)
 
-	in.part("discarded results", func(in *instance) {
-		in.lines(`flux run -N2 -n4 -o muster.image=$I sh -c 'mkdir -p /srv/late; echo x >/srv/late/out' 2>warnings
-			grep -o 'is discarded with the container on node h.' warnings`,
-			"is discarded with the container on node h1", "is discarded with the container on node h2")
+	in.part("results outside the binds", func(in *instance) {
+		in.lines(`flux run -N2 -o muster.image=$I sh -c 'mkdir -p /srv/late/out 2>&1 | grep -o Read-only'`, "Read-only", "Read-only")
 	})
 	in.part("report by the printed ID", func(in *instance) {
 		in.lines(`id=$(flux submit -N2 -o muster.image=$I true); flux job status $id

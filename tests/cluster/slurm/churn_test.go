@@ -104,7 +104,7 @@ func (c *churn) submitJob() {
 		ofJob, ofSteps = "", ofJob
 	}
 	j.id, j.out = c.batch(fmt.Sprintf("#SBATCH -N%d --open-mode=append %s", 1+c.random.IntN(3), ofJob),
-		"srun "+ofSteps+" sh -c '[ ! -e /written.tmp ] || echo stale container; : >/written.tmp; "+which+"'",
+		"srun --image-writable "+ofSteps+" sh -c '[ ! -e /written.tmp ] || echo stale container; : >/written.tmp; "+which+"'",
 		fmt.Sprintf("sleep %.1f", 3*c.random.Float64()),
 		"srun "+ofSteps+" sh -c '"+which+"'")
 	c.jobs = append(c.jobs, j)

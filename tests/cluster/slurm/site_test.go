@@ -19,7 +19,7 @@ func TestSite(t *testing.T) {
 		if out, err := c.Shell(c.Nodes[0], site.DeadFileSystem("bound")+site.DeadFileSystem("unbound")); err != nil {
 			c.t.Fatal(err, out)
 		}
-		c.run("discarded results", func() { c.discardedResults(ref) })
+		c.run("results outside the binds", func() { c.unboundResults(ref) })
 		c.run("a terminal", func() { c.stepAtTerminal(ref) })
 		c.run("all steps use the agent's settings", func() { c.oneVersionOfSettings(ref) })
 	})
@@ -62,32 +62,24 @@ func (c *cluster) oneVersionOfSettings(ref string) {
 	c.same(c.finished(id, out), "1 first", "1 first", "2 first", "2 first", "3 second", "3 second")
 }
 
-// Under "srun --pty", a task is in the foreground of Slurm's terminal, and the user hears of discarded files.
+// Under "srun --pty", a task is in the foreground of Slurm's terminal.
 func (c *cluster) stepAtTerminal(ref string) {
-	const task = `read -r _ _ _ _ group _ _ foreground _ </proc/$$/stat; [ $group = $foreground ] && echo foreground >/dev/tty; echo >/lost`
+	const task = `read -r _ _ _ _ group _ _ foreground _ </proc/$$/stat; [ $group = $foreground ] && echo foreground >/dev/tty`
 	r := c.Run(c.Users[0], "sh", "-c", `mkfifo keys; script -qec "$0" /dev/null <>keys`, "srun --pty --image="+ref+" sh -c '"+task+"'")
-	if r.Code != 0 || !strings.Contains(r.Out, "foreground") || !strings.Contains(r.Out, `discarded the changes to "/lost"`) {
+	if r.Code != 0 || !strings.Contains(r.Out, "foreground") {
 		c.t.Errorf("%+v", r)
 	}
 }
 
-// discardedResults also shows that a file system that does not respond stops no step, whether or not it is bound.
-func (c *cluster) discardedResults(ref string) {
-	const write = "mkdir -p /srv/unbound/run && echo x >/srv/unbound/run/out"
-	for _, x := range []struct {
-		options, script string
-		warnings        int
-	}{
-		{"-n2", `[ $SLURM_PROCID = 0 ] || { ` + write + `; }`, 1},
-		{"--image-ready=warm --image-env=X", write, 1},
-		{"--image-name=kept", write, 1},
-		{"--image-save=saved.sqsh", write, 0},
-		{"--image-bind=.:/srv/unbound", write, 0},
-		{"--image-bind=/etc/hosts:/srv/unbound/hosts", "mkdir /srv/unbound/empty; mkdir /.cache; echo x >/.cache/x", 0},
+// unboundResults also shows that a file system that does not respond stops no step, whether or not it is bound.
+func (c *cluster) unboundResults(ref string) {
+	for options, fails := range map[string]bool{
+		"-n2": true, "--image-ready=warm --image-env=X": true, "--image-bind=/etc/hosts:/srv/unbound/hosts": true,
+		"--image-writable": false, "--image-name=kept": false, "--image-save=saved.sqsh": false, "--image-bind=.:/srv/unbound": false,
 	} {
-		r := c.Run(c.Users[0], "srun", append(strings.Fields(x.options), "--image="+ref, "sh", "-c", x.script)...)
-		if got := strings.Count(r.Err, `"/srv/unbound/run/out" is discarded`); r.Code != 0 || got != x.warnings || strings.Count(r.Err, "muster:") != got {
-			c.t.Errorf("srun %s: want %d warnings, got %+v", x.options, x.warnings, r)
+		r := c.Run(c.Users[0], "srun", append(strings.Fields(options), "--image="+ref, "sh", "-c", "mkdir -p /srv/unbound/run")...)
+		if (r.Code != 0) != fails || strings.Contains(r.Err, "Read-only") != fails || strings.Contains(r.Err, "muster:") {
+			c.t.Errorf("srun %s: %+v", options, r)
 		}
 	}
 	text, _ := c.Muster(c.Nodes[0], "doctor")

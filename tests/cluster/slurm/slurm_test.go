@@ -354,7 +354,7 @@ func TestSlurm(t *testing.T) {
 
 	run("a batch script", func() {
 		id, out := c.batch("#SBATCH -N4 --image="+ref, `echo "script $SLURM_JOB_ID"; ls -d `+hostOnly+` "$MUSTER_ROOTFS/usr/lib/python3"`,
-			`srun -l sh -c 'ls `+hostOnly+` 2>&1; id -un; echo "$MUSTER_JOB $PATH"; test -w /tmp && touch /new "$HOME/new-$SLURM_PROCID" && echo writable'`,
+			`srun -l sh -c 'ls `+hostOnly+` 2>&1; id -un; echo "$MUSTER_JOB $PATH"; test -w /tmp && ! test -w / && touch "$HOME/new-$SLURM_PROCID" && echo writable'`,
 			"srun -N1 -n1 --image=none ls "+hostOnly)
 		lines := c.finished(id, out)
 		if lines[0] != "script "+id || !strings.HasSuffix(lines[1], "/rootfs/usr/lib/python3") || lines[2] != hostOnly || lines[len(lines)-1] != hostOnly {
@@ -367,11 +367,6 @@ func TestSlurm(t *testing.T) {
 					mine = append(mine, s)
 				}
 			}
-			isNote := func(line string) bool { return strings.HasPrefix(line, `muster: discarded the changes to "/new"`) }
-			if !slices.ContainsFunc(mine, isNote) {
-				c.t.Errorf("task %d has no note about /new: %q", i, mine)
-			}
-			mine = slices.DeleteFunc(mine, isNote)
 			if len(mine) != 4 || !strings.Contains(mine[0], "No such file") || mine[1] != "ada" || !strings.HasPrefix(mine[2], "slurm-"+id+" /usr/local/sbin:") || mine[3] != "writable" {
 				c.t.Errorf("task %d: %q", i, mine)
 			}
@@ -498,7 +493,7 @@ func TestSlurm(t *testing.T) {
 		// A target stays in the image, wherever it points to: this one would be the host's /etc.
 		c.ok("srun", "--image="+ref, "--image-bind=/usr/share:/tmp/../../../etc/alternatives", "true")
 		// A setuid program of the image, of the user's own making, and root's own: none gives anything.
-		lines := c.ok("srun", "--image="+ref, "sh", "-c", `cp /bin/sh /var/lib/sh; chmod 4755 /var/lib/sh; /var/lib/sh -p -c 'id -u'; su -c id root </dev/null 2>&1; grep NoNewPrivs /proc/self/status; mknod /dev/shm/sda b 8 0 2>&1; cat /etc/shadow 2>&1; mount -t tmpfs x /mnt 2>&1 && echo mounted; true`)
+		lines := c.ok("srun", "--image="+ref, "--image-writable", "sh", "-c", `cp /bin/sh /var/lib/sh; chmod 4755 /var/lib/sh; /var/lib/sh -p -c 'id -u'; su -c id root </dev/null 2>&1; grep NoNewPrivs /proc/self/status; mknod /dev/shm/sda b 8 0 2>&1; cat /etc/shadow 2>&1; mount -t tmpfs x /mnt 2>&1 && echo mounted; true`)
 		text := strings.Join(lines, "\n")
 		for _, want := range []string{"4711", "NoNewPrivs:\t1", "Operation not permitted"} {
 			if !strings.Contains(text, want) {

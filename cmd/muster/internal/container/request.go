@@ -38,7 +38,8 @@ type Request struct {
 	Report        string
 	SELinux       string
 	WritableSize  int64
-	ReadOnly      bool
+	ReadOnly      bool // the default; it only contradicts Writable
+	Writable      bool
 	NoRank        bool
 	PrivatePIDs   bool
 	UseEntry      bool
@@ -68,6 +69,8 @@ type plan struct {
 
 func newPlan(r Request, environ []string) (p plan, err error) {
 	switch {
+	case r.Writable && r.ReadOnly:
+		return p, input.Errorf("--writable contradicts --read-only")
 	case r.Workdir != "" && !path.IsAbs(r.Workdir):
 		return p, input.Errorf("--workdir %q is not absolute", r.Workdir)
 	case !slices.Contains([]string{"", "docker", "apptainer"}, r.Dialect):
@@ -75,7 +78,7 @@ func newPlan(r Request, environ []string) (p plan, err error) {
 	}
 	p.Request = r
 	p.run = dialect.Run{
-		Args: r.Args, Unset: r.Env, Workdir: r.Workdir, User: r.User, App: r.App, ReadOnly: r.ReadOnly,
+		Args: r.Args, Unset: r.Env, Workdir: r.Workdir, User: r.User, App: r.App, Writable: r.Writable,
 		WritableSize: r.WritableSize, Image: r.Image, JobDirs: r.UseEntry, Caller: currentCaller(environ),
 	}
 	if ref, err := origin.ParseReference(r.Image); err == nil && ref.File != "" {

@@ -27,11 +27,11 @@ var list = []scenario{
 		want: "missing,invalid,one",
 	},
 	{
-		name: "a step mentions discarded files", options: "-N1 --image=$ONE",
-		script: `srun sh -c 'echo >/package' 2>&1 | grep -o 'discarded the changes to "/package"'
-			{ srun sh -c 'echo >/module.pyc; echo >result'; srun --image-name=c sh -c 'echo >/package'; } >quiet 2>&1
+		name: "a step writes to its image only on request", options: "-N1 --image=$ONE",
+		script: `srun sh -c 'echo >/package' 2>&1 | grep -o Read-only
+			{ srun sh -c 'echo >result'; srun --image-writable sh -c 'echo >/package'; srun --image-name=c sh -c 'echo >/package'; } >quiet 2>&1
 			sed '/^srun: .*[Ss]tep creat/d' quiet`,
-		want: `discarded the changes to "/package"`,
+		want: "Read-only",
 	},
 	{
 		name: "binds accumulate", options: "-N1 --image=$ONE --image-bind=model:/a:ro",

@@ -196,7 +196,7 @@ func (d *doctor) sharedFileSystems(mounts []sharedfs.Mount) {
 			level, remedy = note, "if jobs need it, "+remedy+"; it then hides the images' own "+m.Path
 		}
 		d.add(level, "binds", remedy, "containers do not get the shared file system %s (%s): "+
-			"what jobs write there, outside their home and working directories, is discarded", m.Path, m.Type)
+			"jobs cannot use it, except for their home and working directories", m.Path, m.Type)
 	}
 	if len(mounts) > 0 && len(unbound) == 0 {
 		d.ok("binds", "containers get the shared file systems: %s", strings.Join(sharedfs.Paths(mounts), ", "))

@@ -45,7 +45,7 @@ func TestDocker(t *testing.T) {
 	golden(t, "docker-root", Docker(Run{Caller: Caller{Root: true}}, oci))
 	golden(t, "docker-overrides", Docker(Run{
 		Caller: caller(""), Args: []string{"-v"}, Entrypoint: new("/other"), Env: []string{"SITE=2"}, Unset: []string{"MODE"},
-		Workdir: "/w", ReadOnly: true, Terminal: true, Site: site(t), LauncherEnv: []string{"PMI_RANK=1"},
+		Workdir: "/w", Writable: true, Terminal: true, Site: site(t), LauncherEnv: []string{"PMI_RANK=1"},
 		LauncherDirs: []string{"/tmp/pmix"}, Binds: []runtime.Bind{{Source: "/old", Target: "/data"}, {Source: "/new", Target: "/data"}},
 	}, oci))
 	golden(t, "docker-sif", Docker(Run{Caller: caller("APPTAINER_APPNAME=no"), Env: []string{"SINGULARITY_APPNAME=one"}}, sif))

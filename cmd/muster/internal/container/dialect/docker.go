@@ -23,7 +23,7 @@ type Run struct {
 	Shared        shareddirs.List // mounted where Binds and Site do not cover them
 	Workdir, User string
 	App           string // one of a SIF's applications
-	ReadOnly      bool
+	Writable      bool
 	WritableSize  int64
 	Terminal      bool
 	RemapRoot     bool // an ordinary user appears as root; User is then empty
@@ -119,8 +119,8 @@ func Docker(r Run, image origin.Config) runtime.Spec {
 	}
 	spec := runtime.Spec{
 		Root: runtime.HoldOptions{
-			Binds: binds, RemapRoot: r.RemapRoot, ReadOnly: r.ReadOnly, WritableSize: r.WritableSize,
-			Drivers: r.Site.DriversFor(env, r.Environ),
+			Binds: binds, RemapRoot: r.RemapRoot, ReadOnly: !r.Writable, WritableSize: r.WritableSize,
+			Caches: cacheDirs(image.Env, env), Drivers: r.Site.DriversFor(env, r.Environ),
 		},
 		Command: runtime.Command{
 			Args: slices.Concat(entrypoint(image.Entrypoint), image.Cmd), Env: env,

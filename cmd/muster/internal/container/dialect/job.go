@@ -76,7 +76,7 @@ func (s Step) container(image origin.Config, preferJobHome bool) runtime.Spec {
 	o := s.Options
 	spec := runtime.Spec{
 		Root: runtime.HoldOptions{
-			Tree: s.Tree, Layer: s.Layer, Scratch: s.Scratch, WritableSize: s.WritableSize, ReadOnly: o.ReadOnly,
+			Tree: s.Tree, Layer: s.Layer, Scratch: s.Scratch, WritableSize: s.WritableSize, ReadOnly: o.ReadOnly(),
 			RemapRoot: o.RemapRoot, Optional: []string{"/tmp", "/var/tmp"},
 		},
 		JobDirs: runtime.JobDirs{Tmp: runtime.Getenv(s.Environ, "TMPDIR")},
@@ -110,6 +110,7 @@ func (s Step) container(image origin.Config, preferJobHome bool) runtime.Spec {
 		}
 	}
 	spec.Command.Env = append(env, kept...)
+	spec.Root.Caches = cacheDirs(image.Env, spec.Command.Env)
 	spec.Root.Drivers = s.Site.DriversFor(spec.Command.Env, s.Environ)
 	spec.Root.Drivers.PMILibrary = s.Tasks.PMILibrary
 

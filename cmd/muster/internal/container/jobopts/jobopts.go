@@ -29,14 +29,23 @@ type Options struct {
 	NameMode string // "create": must not exist yet; "exec": must be running; anything else: either
 	Save     string
 
-	ReadOnly, HideHome, RemapRoot bool
-	Entrypoint, EntrypointLog     bool
-	PyTorch                       *bool // nil: only if Pyxis is set and the image defines PYTORCH_VERSION
+	Writable                  *bool // nil: see ReadOnly
+	HideHome, RemapRoot       bool
+	Entrypoint, EntrypointLog bool
+	PyTorch                   *bool // nil: only if Pyxis is set and the image defines PYTORCH_VERSION
 
 	// Pyxis is set if the container was selected in pyxis's spelling, and so follows pyxis's conventions.
 	Pyxis bool
 
 	dir string // base of relative bind sources
+}
+
+// ReadOnly reports whether the root file system is read-only. By default, only a container that keeps its writes or follows pyxis is writable.
+func (o Options) ReadOnly() bool {
+	if o.Writable != nil {
+		return !*o.Writable
+	}
+	return o.Name == "" && o.Save == "" && !o.Pyxis
 }
 
 // A Setting is one option as the user spelled it: "image-bind", "no-container-remap-root" or "muster.bind".

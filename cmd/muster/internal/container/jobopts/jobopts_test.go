@@ -37,7 +37,7 @@ func TestSlurmHeader(t *testing.T) {
 func TestSpellingsAgree(t *testing.T) {
 	want := Options{
 		Image: "x", Ready: control.Mounted, Workdir: "/w", Env: []string{"A", "B"}, Name: "n", NameMode: "create",
-		Save: "f", ReadOnly: true, HideHome: true, RemapRoot: true, Entrypoint: true, dir: "/cwd",
+		Save: "f", Writable: new(false), HideHome: true, RemapRoot: true, Entrypoint: true, dir: "/cwd",
 		Binds: []runtime.Bind{{Source: "/cwd/a b", Target: "/a", ReadOnly: true, NoExec: true}, {Target: "/t", Tmpfs: true}},
 	}
 	const list = "IMAGE=x&BIND=./a%20b:/a:ro+noexec+rprivate&BIND=tmpfs:/t&@workdir=/w&@env=A,B&@name=n:create&@save=f&" +
@@ -51,6 +51,18 @@ func TestSpellingsAgree(t *testing.T) {
 		want.Pyxis = words[0] == "container-image"
 		if got, err := Parse(decode(t, text), "/cwd"); err != nil || !reflect.DeepEqual(got, want) {
 			t.Errorf("%s:\ngot  %+v, %v\nwant %+v", text, got, err, want)
+		}
+	}
+}
+
+func TestRootIsWritableOnlyOnRequest(t *testing.T) {
+	for text, readOnly := range map[string]bool{
+		"image=x": true, "image=x&image-remap-root": true, "image=x&container-mounts=/a": true, "muster.image=x&muster.writable=false": true,
+		"image=x&image-writable": false, "image=x&image-name=n": false, "image=x&image-save=f": false, "container-image=x": false,
+		"image-name=n&image-readonly": true, "container-image=x&container-readonly": true,
+	} {
+		if o, err := Parse(decode(t, text), "/"); err != nil || o.ReadOnly() != readOnly {
+			t.Errorf("%s: read-only is %v, %v", text, o.ReadOnly(), err)
 		}
 	}
 }

@@ -59,12 +59,12 @@ var table = []option{
 		help: "save the container as a squashfs file when the step ends", set: (*Options).setSave,
 	},
 	{
-		key: "writable", pyxis: "container-writable", help: "make the root file system writable",
-		set: boolean(func(o *Options, v bool) { o.ReadOnly = !v }),
+		key: "writable", pyxis: "container-writable", help: "allow writes to the image; unless named or saved, they are discarded",
+		set: boolean(func(o *Options, v bool) { o.Writable = &v }),
 	},
 	{
 		key: "readonly", pyxis: "container-readonly", help: "make the root file system read-only",
-		set: boolean(func(o *Options, v bool) { o.ReadOnly = v }),
+		set: boolean(func(o *Options, v bool) { o.Writable = new(!v) }),
 	},
 	{
 		key: "mount-home", pyxis: "container-mount-home", negatable: true, help: "mount the home directory",

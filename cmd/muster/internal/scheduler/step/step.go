@@ -12,10 +12,7 @@ import (
 	"slices"
 	"time"
 
-	"golang.org/x/sys/unix"
-
 	"github.com/muster-hpc/muster/agent/runtime"
-	"github.com/muster-hpc/muster/cmd/internal/sharedfs"
 	"github.com/muster-hpc/muster/cmd/muster/internal/scheduler/hook"
 	"github.com/muster-hpc/muster/cmd/muster/internal/scheduler/job"
 	"github.com/muster-hpc/muster/cmd/muster/internal/scheduler/queue"
@@ -87,7 +84,7 @@ func (s *step) privateDir(path string) string {
 //	save ADDRESS    each task reports to this socket when it ends
 //	save-in DIR     and sends this directory of the container, for the file
 //	stay            keep standard input open until the step ends
-//	watch           send a byte when the last task has ended, and read more "say" lines from that socket
+//	watch           send a byte when the last task has ended, and wait until that socket is closed
 //	cancelled       the "fail" that follows also stops a step that could run on the host
 //	released        the job has ended, and needs no epilog on this node
 //
@@ -168,8 +165,7 @@ func (r *Hooks) holdContainer(ctx context.Context, s *step) error {
 	if err != nil {
 		return err
 	}
-	root := spec.ResolveRoot()
-	h, err := r.holdCovered(ctx, root, covers)
+	h, err := r.holdCovered(ctx, spec.ResolveRoot(), covers)
 	if errors.Is(err, runtime.ErrLayer) {
 		return fmt.Errorf("container %q: %w; that needs Linux 5.11, and hooks.containers (%s) on a local file system",
 			s.Options.Name, err, r.Hooks.Containers)
@@ -194,18 +190,10 @@ func (r *Hooks) holdContainer(ctx context.Context, s *step) error {
 			return errAbandoned
 		}
 	}
-	stay := h.MustStay() || s.Release || s.Options.Name != "" || s.Options.Save != "" || s.Options.Entrypoint
-	if stay {
+	if h.MustStay() || s.Release || s.Options.Name != "" || s.Options.Save != "" || s.Options.Entrypoint {
 		r.plugin.tell("stay", "")
 	}
-	var watcher *sharedfs.Watcher
-	if s.Options.Save == "" {
-		watcher = sharedfs.Watch(h, root, slices.Concat(s.Environ, spec.Command.Env), s.optionNames())
-	}
-	if watcher == nil && s.listed {
-		watcher = new(sharedfs.Watcher) // only to learn when the tasks have ended
-	}
-	if watcher != nil {
+	if s.listed {
 		r.plugin.tell("watch", "")
 	}
 	prepared()
@@ -213,25 +201,11 @@ func (r *Hooks) holdContainer(ctx context.Context, s *step) error {
 	if err := h.Tell(r.Out, slices.Concat(spec.Command.Env, s.Env)); err != nil {
 		return err
 	}
-	if watcher != nil {
-		watcher.Report(os.Stdin)
-		// Slurm kills this process once the report has ended. Before that, the container must close and release its listings.
-		if !stay || s.listed {
-			return nil
-		}
-		_ = unix.Shutdown(unix.Stdin, unix.SHUT_WR)
+	if s.listed {
+		// Slurm kills this process soon after the tasks have ended. Before that, the container must close and release its listings.
+		_, _ = os.Stdin.Read(make([]byte, 1))
+		return nil
 	}
 	_, _ = io.Copy(io.Discard, os.Stdin)
 	return nil
-}
-
-// optionNames returns the options as the step's user would spell them.
-func (s *step) optionNames() sharedfs.Options {
-	switch {
-	case s.Scheduler == "flux":
-		return sharedfs.Options{Bind: "-o muster.bind", Save: "-o muster.save"}
-	case s.Options.Pyxis:
-		return sharedfs.Options{Bind: "--container-mounts", Save: "--container-save"}
-	}
-	return sharedfs.SlurmOptions
 }

@@ -17,10 +17,16 @@ JobDirs:
     PWD: /scratch/u
     Workdir: /lustre/u
 Root:
+    Caches:
+        - /home/u/.cache
+        - /home/u/.config/matplotlib
+        - /home/u/.nv
+        - /home/u/.triton
     Optional:
         - /tmp
         - /var/tmp
         - /etc/localtime
+    ReadOnly: true
 Startup:
     Defaults:
         - TMPDIR=/local

@@ -21,7 +21,13 @@ JobDirs:
     PWD: /scratch/u
     Workdir: /lustre/u
 Root:
+    Caches:
+        - /home/u/.cache
+        - /home/u/.config/matplotlib
+        - /home/u/.nv
+        - /home/u/.triton
     Optional:
         - /tmp
         - /var/tmp
         - /etc/localtime
+    ReadOnly: true

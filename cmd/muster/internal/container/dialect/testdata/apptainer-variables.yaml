@@ -30,10 +30,16 @@ Root:
           Target: /in
         - Source: /out
           Target: /out
+    Caches:
+        - /home/u/.cache
+        - /home/u/.config/matplotlib
+        - /home/u/.nv
+        - /home/u/.triton
     Optional:
         - /tmp
         - /var/tmp
         - /etc/localtime
+    ReadOnly: true
 Startup:
     Defaults:
         - TMPDIR=/local

@@ -25,4 +25,8 @@ Root:
           ReadOnly: true
           Source: /sw/site
           Target: /data/site
-    ReadOnly: true
+    Caches:
+        - /home/app/.cache
+        - /home/app/.config/matplotlib
+        - /home/app/.nv
+        - /home/app/.triton

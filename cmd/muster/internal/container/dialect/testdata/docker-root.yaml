@@ -9,3 +9,10 @@ Command:
         - MODE=image
         - PYTORCH_VERSION=2
     User: app
+Root:
+    Caches:
+        - /home/app/.cache
+        - /home/app/.config/matplotlib
+        - /home/app/.nv
+        - /home/app/.triton
+    ReadOnly: true

@@ -7,6 +7,13 @@ Command:
         - SINGULARITY_APPNAME=one
         - APPTAINER_APPNAME=one
         - SINGULARITY_APPNAME=one
+Root:
+    Caches:
+        - .cache
+        - .config/matplotlib
+        - .nv
+        - .triton
+    ReadOnly: true
 Startup:
     Overrides:
         - SINGULARITY_APPNAME=one

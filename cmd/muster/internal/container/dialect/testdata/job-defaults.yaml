@@ -16,9 +16,15 @@ Root:
           ReadOnly: true
           Source: /sw/site
           Target: /data/site
+    Caches:
+        - /home/app/.cache
+        - /home/app/.config/matplotlib
+        - /home/app/.nv
+        - /home/app/.triton
     Optional:
         - /tmp
         - /var/tmp
         - /projects
         - /var/spool/slurmd
+    ReadOnly: true
     Tree: /mnt/rootfs

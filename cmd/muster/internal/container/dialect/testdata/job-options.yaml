@@ -34,6 +34,11 @@ Root:
         - ReadOnly: true
           Source: /mnt/model
           Target: /data/model
+    Caches:
+        - /root/.cache
+        - /root/.config/matplotlib
+        - /root/.nv
+        - /root/.triton
     Layer: /named/layer
     Optional:
         - /tmp

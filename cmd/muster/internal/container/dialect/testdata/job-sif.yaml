@@ -16,11 +16,17 @@ Root:
           ReadOnly: true
           Source: /sw/site
           Target: /data/site
+    Caches:
+        - /home/u/.cache
+        - /home/u/.config/matplotlib
+        - /home/u/.nv
+        - /home/u/.triton
     Optional:
         - /tmp
         - /var/tmp
         - /projects
         - /var/spool/slurmd
+    ReadOnly: true
     Tree: /mnt/rootfs
 Startup:
     Overrides:

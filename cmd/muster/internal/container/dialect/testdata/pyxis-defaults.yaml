@@ -18,6 +18,11 @@ Root:
           ReadOnly: true
           Source: /sw/site
           Target: /data/site
+    Caches:
+        - /home/u/.cache
+        - /home/u/.config/matplotlib
+        - /home/u/.nv
+        - /home/u/.triton
     Optional:
         - /tmp
         - /var/tmp

@@ -17,6 +17,11 @@ Root:
           ReadOnly: true
           Source: /sw/site
           Target: /data/site
+    Caches:
+        - /home/app/.cache
+        - /home/app/.config/matplotlib
+        - /home/app/.nv
+        - /home/app/.triton
     Home: /home/app
     Optional:
         - /tmp
