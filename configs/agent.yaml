@@ -187,8 +187,8 @@ hooks:
   # Default options of steps that use --container-image, in place of enroot.conf. See docs/reference/pyxis.md.
   pyxis-defaults: [container-writable, container-mount-home]
 
-# Host mounts and devices for job steps and 'muster run --entry'. Job steps also get the host's /dev, /proc, /sys, /tmp,
-# /var/tmp, and the home and working directories. Whatever a node lacks
+# Host mounts and devices for job steps, 'muster exec', 'run --entry' and SIFs. These also get the host's /dev, /proc, /sys,
+# /tmp, /var/tmp, and the home and working directories. Whatever a node lacks
 # is skipped, so one file suits all nodes.
 entry:
   # Named sets of host files (docs/reference/gpus-mpi.md). All but slurm are enabled by default.

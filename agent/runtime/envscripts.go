@@ -96,7 +96,13 @@ _muster_each() {
 	done
 }
 _muster_hide() { command unset -v "$1"; }
-_muster_default() { eval "[ -n \"\${$1+set}\" ]" || command export "$2"; unset "$3"; }
+_muster_default() {
+	case ${BASH_VERSION:+$1} in
+	SHELLOPTS | BASHOPTS) eval "_muster_$1=\${2#*=}" ;;
+	*) eval "[ -n \"\${$1+set}\" ]" || command export "$2" ;;
+	esac
+	unset "$3"
+}
 _muster_override() { command export "$2"; unset "$3"; }
 _muster_scripts() {
 	_muster_cwd=$PWD
@@ -126,7 +132,16 @@ set +aeu; unset MUSTER_ENV_SCRIPTS
 [ -z "$_muster_drivers" ] || export LD_LIBRARY_PATH="$_muster_drivers${LD_LIBRARY_PATH:+:$LD_LIBRARY_PATH}"
 _muster_each MUSTER_DEFAULT_ _muster_default
 _muster_each MUSTER_OVERRIDE_ _muster_override
-exec "$@"`
+` + restoreOptions + `exec "$@"`
+
+// restoreOptions passes on the caller's exported options of bash. Their variables are read-only in bash, so the loader has to turn
+// the options on. The redirections hide the loader's own trace under "set -x".
+const restoreOptions = `[ -z "$_muster_SHELLOPTS$_muster_BASHOPTS" ] || eval '{
+	[ -z "$_muster_BASHOPTS" ] || { shopt -s ${_muster_BASHOPTS//:/ }; export BASHOPTS; }
+	[ -z "$_muster_SHELLOPTS" ] || { export SHELLOPTS; set -o ${_muster_SHELLOPTS//:/ -o }; }
+	exec "$@" 2>&$_muster_stderr {_muster_stderr}>&-
+} {_muster_stderr}>&2 2>/dev/null'
+`
 
 // Wrap returns a command that performs s and then executes c. It needs /bin/sh in the container, unless s is nil.
 func (s *Startup) Wrap(c Command) Command {

@@ -50,6 +50,17 @@ func TestStartupExtendsPathWithoutScript(t *testing.T) {
 	}
 }
 
+func TestStartupKeepsShellOptions(t *testing.T) {
+	startup := &Startup{Defaults: []string{"SHELLOPTS=errexit:pipefail:xtrace", "BASHOPTS=nullglob"}}
+	c := startup.Wrap(Command{Args: []string{"/bin/bash", "-c", "echo /missing*; false | true 2>&-; echo went on"}})
+	cmd := exec.CommandContext(t.Context(), c.Args[0], c.Args[1:]...)
+	cmd.Env = c.Env
+	out, err := cmd.CombinedOutput()
+	if text := string(out); err == nil || !strings.HasPrefix(text, "+ echo\n\n") || strings.Contains(text, "went on") {
+		t.Errorf("printed %q, %v", out, err)
+	}
+}
+
 func TestStartupPrecedence(t *testing.T) {
 	dir := t.TempDir()
 	script := `source "$MUSTER_ENV_SCRIPTS/more" converted; export FIXED=image USER_SET=image`

@@ -173,9 +173,6 @@ func (s *stage) runCommand() error {
 	_ = unix.Prctl(unix.PR_SET_PDEATHSIG, 0, 0, 0, 0)
 	go s.followFront()
 	s.spec, s.jobDirs, s.command = m.Spec.Root, m.JobDirs, m.Spec.Command
-	if m.Spec.JobDirs.NodeTmp {
-		s.spec.Binds = append(s.nodeTmpBinds(s.command.Dir), s.spec.Binds...)
-	}
 	if s.spec.RemapRoot {
 		s.spec.Binds, s.jobDirs = withoutHostAccounts(s.spec.Binds), append(s.jobDirs, "/root")
 	}

@@ -148,9 +148,10 @@ func (s *Session) supervise(fork func() (*os.Process, error)) error {
 func (s *Session) Device() *os.File { return s.device }
 
 // resolve prepares spec for the stage, whose view of the host has changed since it opened the binds of the options.
-func (s *Session) resolve(spec Spec) Spec {
-	root := spec.ResolveRoot()
-	root.Binds = append(hostBinds(root.Optional), root.Binds...)
+func (s *Session) resolve(spec Spec, jobDirs []string) Spec {
+	root := spec.Root
+	// The job's directories get mounts of their own even below /tmp, because hiddenSoftware examines only those.
+	root.Binds = slices.Concat(hostBinds(root.Optional), hostBinds(jobDirs), root.Binds)
 	for i, b := range root.Binds {
 		if b.Tmpfs || slices.Contains(s.options.Binds, b) {
 			continue
@@ -159,7 +160,7 @@ func (s *Session) resolve(spec Spec) Spec {
 			root.Binds[i].Source = source
 		}
 	}
-	return Spec{Root: root, JobDirs: spec.JobDirs, Command: spec.Startup.Wrap(spec.Command)}
+	return Spec{Root: root, Command: spec.Startup.Wrap(spec.Command)}
 }
 
 // RunSpec runs the command of spec and returns its exit code, which is 128 + N if signal N has killed it. The settings in spec
@@ -172,7 +173,7 @@ func (s *Session) RunSpec(ctx context.Context, spec Spec, signals <-chan os.Sign
 	stop := context.AfterFunc(ctx, func() { _ = s.wire.conn.Close() })
 	defer stop()
 	jobDirs := Spec{JobDirs: spec.JobDirs}.ResolveRoot().Optional
-	spec = s.resolve(spec)
+	spec = s.resolve(spec, jobDirs)
 	spec.Root.WritableSize = s.options.WritableSize
 	layer := newScratch(spec.Root, "/var/tmp", privateDir, os.Getenv("TMPDIR"))
 	s.scratch.Store(layer)

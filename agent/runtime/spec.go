@@ -21,7 +21,6 @@ type JobDirs struct {
 	Home, Tmp string `json:",omitempty"`
 	Workdir   string `json:",omitempty"` // without symbolic links
 	PWD       string `json:",omitempty"` // used if it is another path to Workdir
-	NodeTmp   bool   `json:",omitempty"` // for RunSpec: also /tmp and /var/tmp, where they hide nothing of the image
 }
 
 // A TaskSetup is what a scheduler's plug-in does for each task, besides setting Command.Env.
@@ -35,10 +34,7 @@ type TaskSetup struct {
 func (s Spec) ResolveRoot() HoldOptions {
 	root := s.Root
 	root.Optional = slices.Clone(root.Optional)
-	isNodeTmp := s.JobDirs.NodeTmp && slices.Contains(nodeTmpDirs, path.Clean(s.JobDirs.Tmp)) // then nodeTmpBinds decides
-	if !isNodeTmp {
-		root.ShowJobDirs(s.JobDirs.Tmp)
-	}
+	root.ShowJobDirs(s.JobDirs.Tmp)
 	root.ShowWorkdir(s.JobDirs.Workdir, s.JobDirs.PWD)
 	root.ShowJobDirs(s.JobDirs.Home)
 	return root

@@ -24,7 +24,7 @@ func (a *app) completeValues(c *cobra.Command) {
 		c.ValidArgsFunction = completeMounts
 	case "muster cache rm", "muster cache pin", "muster cache unpin", "muster prestage", "muster similarity":
 		c.ValidArgsFunction = a.completeImages
-	case "muster run", "muster mount", "muster pull", "muster stage", "muster preflight", "muster plan",
+	case "muster run", "muster exec", "muster mount", "muster pull", "muster stage", "muster preflight", "muster plan",
 		"muster index create", "muster index push", "muster index list":
 		c.ValidArgsFunction = firstArgument(a.completeImages)
 	}

@@ -60,9 +60,9 @@ var exitCodes = []struct {
 	{exitNoSpace, "no space left in the cache", "free space, run 'muster cache gc', or choose another directory with --store-dir"},
 	{exitNoAgent, "the agent is not responding", "start the agent ('systemctl start muster-agent'), or use 'muster run', which needs none"},
 	{exitUnsupported, "not supported on this node", "'muster version --json' shows what this node supports"},
-	{exitRunFailed, "'muster run' only: muster itself failed, for any of the reasons above", "see the message above"},
-	{exitNotExecutable, "'muster run' and 'muster host-exec' only: the command cannot be executed", "check its mode and its interpreter"},
-	{exitNoCommand, "'muster run' and 'muster host-exec' only: the command is not found", "check its name, and the PATH of the image or the node"},
+	{exitRunFailed, "'muster run' and 'exec' only: muster itself failed, for any of the reasons above", "see the message above"},
+	{exitNotExecutable, "'muster run', 'exec' and 'host-exec' only: the command cannot be executed", "check its mode and its interpreter"},
+	{exitNoCommand, "'muster run', 'exec' and 'host-exec' only: the command is not found", "check its name, and the PATH of the image or the node"},
 }
 
 // errSaid is an error that was already told to the user: only its exit code is left.
@@ -167,7 +167,7 @@ func exitCodesTopic() *cobra.Command {
 		fmt.Fprintf(&b, "  %3d  %s\n", e.code, e.meaning)
 	}
 	b.WriteString(`
-'muster run' returns the command's exit code, or 128 + N if signal N killed it.
+'muster run' and 'muster exec' return the command's exit code, or 128 + N if signal N killed it.
 `)
 	return &cobra.Command{Use: "exit-codes", Short: "what the exit codes mean", Long: b.String()}
 }

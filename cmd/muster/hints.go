@@ -15,8 +15,7 @@ import (
 
 // foreignCommands says what replaces Apptainer's and Docker's commands, by the path of the command that lacks them.
 var foreignCommands = map[string]string{
-	"muster exec":        "use 'muster run'",
-	"muster shell":       "use 'muster run IMAGE sh'",
+	"muster shell":       "use 'muster exec IMAGE sh'",
 	"muster build":       "use 'muster pull' to convert an image",
 	"muster images":      "use 'muster cache ls'",
 	"muster rmi":         "use 'muster cache rm'",
@@ -26,7 +25,7 @@ var foreignCommands = map[string]string{
 	"muster cache prune": "use 'muster cache clean' to empty the cache",
 }
 
-// foreignRunFlags says what replaces Apptainer's and Docker's flags in 'muster run'.
+// foreignRunFlags says what replaces Apptainer's and Docker's flags in 'muster run' and 'muster exec'.
 var foreignRunFlags = map[string]string{
 	"B": "use --bind", "v": "use --bind", "volume": "use --bind", "mount": "use --bind",
 	"pwd": "use --workdir", "cwd": "use --workdir",

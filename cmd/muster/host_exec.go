@@ -44,7 +44,7 @@ Without root it runs in a user namespace, where setuid programs gain no privileg
 			if err := cmd.Context().Err(); err != nil {
 				return err
 			}
-			return execCommand(args, append(jobenv.Original(), shared.Env(os.Environ())...))
+			return replaceProcess(args, append(jobenv.Original(), shared.Env(os.Environ())...))
 		},
 	}
 	c.Flags().SetInterspersed(false)
@@ -52,8 +52,8 @@ Without root it runs in a user namespace, where setuid programs gain no privileg
 	return c
 }
 
-// execCommand replaces this process as a shell's exec does.
-func execCommand(args, env []string) error {
+// replaceProcess replaces this process as a shell's exec does.
+func replaceProcess(args, env []string) error {
 	path, err := exec.LookPath(args[0])
 	if err == nil || errors.Is(err, exec.ErrDot) {
 		err = runtime.Exec(path, args, env)

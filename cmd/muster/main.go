@@ -87,8 +87,8 @@ func coresFor(root *cobra.Command, args []string) int {
 		return procs.All
 	}
 	switch cmd.Name() {
-	case "run", "mount", "host-exec":
-		// These commands only wait for other processes. The exception is "run", from the moment that it opens the image itself.
+	case "run", "exec", "mount", "host-exec":
+		// These commands only wait for other processes. The exceptions are "run" and "exec", once they open the image themselves.
 		return procs.Few
 	case wrapper.ServeCommand, container.ServeSharedCommand:
 		return 32 // a mount has at most this many decompressors
@@ -146,7 +146,7 @@ Flags override MUSTER_* environment variables, which override /etc/muster/agent.
 		}
 		root.AddCommand(commands...)
 	}
-	group("Run containers", a.activateCommand(), a.runCommand(), a.pullCommand(), a.mountCommand(), a.umountCommand(),
+	group("Run containers", a.activateCommand(), a.execCommand(), a.runCommand(), a.pullCommand(), a.mountCommand(), a.umountCommand(),
 		a.hostExecCommand(), a.indexCommand(), a.cacheCommand(), a.demoCommand())
 	group("Use a cluster's agents", a.stageCommand(), a.unstageCommand(), a.prestageCommand(), a.statusCommand())
 	group("Analyze", a.preflightCommand(), a.planCommand(), a.estimateCommand(), a.reportCommand(), a.studyCommand(),
@@ -167,11 +167,7 @@ Flags override MUSTER_* environment variables, which override /etc/muster/agent.
 func arguments(check cobra.PositionalArgs) cobra.PositionalArgs {
 	return func(cmd *cobra.Command, args []string) error {
 		if err := check(cmd, args); err != nil {
-			err = usage(fmt.Errorf("%w; usage: %s", err, cmd.UseLine()))
-			if cmd.Name() == "run" {
-				err = failedRun(err)
-			}
-			return err
+			return usage(fmt.Errorf("%w; usage: %s", err, cmd.UseLine()))
 		}
 		return nil
 	}

@@ -21,6 +21,7 @@ type imageFlags struct {
 	platform    string
 	requireLazy bool
 
+	barOnly   bool                // show progress at a terminal, but not in a job's log; not a flag
 	confirmed bool                // see open.Opener; not a flag
 	forIndex  bool                // see image.Options; not a flag
 	index     *image.IndexOptions // see image.Options; not a flag
@@ -50,7 +51,9 @@ func presentation(copies bool) tree.Presentation {
 // openImage opens ref and shows how far it is. What fails names the image.
 func (a *app) openImage(ctx context.Context, l *launch.Launch, ref string, f imageFlags, command []string) (*lifecycle.Image, error) {
 	progress := new(image.Progress)
-	defer render.Opening(a.notes(), ref, progress.Snapshot)()
+	if !f.barOnly || render.IsTerminal(a.notes()) {
+		defer render.Opening(a.notes(), ref, progress.Snapshot)()
+	}
 	opener := a.opener()
 	opener.Confirmed = f.confirmed
 	return opener.Open(ctx, l, ref, image.Options{

@@ -16,13 +16,11 @@ import (
 )
 
 func (a *app) runCommand() *cobra.Command {
-	var f imageFlags
 	var r container.Request
-	var shared sharedFlag
-	c := &cobra.Command{
-		Use:   "run [flags] IMAGE [COMMAND [ARG…]]",
-		Short: "run a command in an image, fetching what it reads while it runs",
-		Long: `Mounts IMAGE, runs COMMAND (by default the image's own) in it, and cleans up. The exit
+	c := a.containerCommand(&r, 1)
+	c.Use = "run [flags] IMAGE [COMMAND [ARG…]]"
+	c.Short = "run an image in isolation, fetching what it reads while it runs"
+	c.Long = `Mounts IMAGE, runs COMMAND (by default the image's own) in it, and cleans up. The exit
 code is the command's, 128 + N if signal N killed it, 125 if muster failed, 126 if the
 command cannot be executed and 127 if it is not found.
 
@@ -38,26 +36,35 @@ for its temporary and cache directories. Use --bind for home and scratch directo
 The command stays in your process group, with your terminal and open file descriptors.
 Processes that it leaves in the background keep running, and keep the image mounted.
 
-An image that Apptainer has built runs as under "apptainer run", or with a COMMAND as under
-"apptainer exec": in your working directory, with your home directory, /tmp, /var/tmp and
-environment variables. --dialect chooses either behavior for any image.
+With --entry, and for an image that Apptainer has built, the command gets your files and
+environment, as under 'muster exec'. --dialect docker isolates such an image like any other.
 
 For root, the image's USER and file owners apply, and --pid is implied. Other users run the
 command as themselves, own every file and gain no privileges. With --user 0 they appear as root.
 
 Under mpiexec, srun, flux run or torchrun, the command is a rank: it gets the launcher's
 environment variables, and the ranks on a node share one mount of the image and the PID
-and user namespaces.`,
+and user namespaces.`
+	c.Flags().StringVar(&r.Entrypoint, "entrypoint", "", "override the image's entrypoint; an empty value removes it")
+	c.Flags().BoolVar(&r.UseEntry, "entry", false, "give the command your files and environment, and the node's devices, as 'muster exec' does")
+	return c
+}
+
+// containerCommand returns a command with the flags that run and exec share, which fill r. It needs minArgs arguments.
+func (a *app) containerCommand(r *container.Request, minArgs int) *cobra.Command {
+	var f imageFlags
+	var shared sharedFlag
+	c := &cobra.Command{
 		Args: func(cmd *cobra.Command, args []string) error {
 			if err := refuseImageAsVariable(r.Env); err != nil {
 				return failedRun(err)
 			}
-			return arguments(cobra.MinimumNArgs(1))(cmd, args)
+			return failedRun(arguments(cobra.MinimumNArgs(minArgs))(cmd, args))
 		},
 		RunE: func(cmd *cobra.Command, args []string) error {
 			r.Image, r.Args, r.HasEntrypoint = args[0], args[1:], cmd.Flags().Changed("entrypoint")
 			r.Shared = shared.parse(cmd, a.notes())
-			return failedRun(a.run(cmd.Context(), r, f))
+			return failedRun(a.run(cmd.Context(), *r, f))
 		},
 	}
 	// What comes after IMAGE belongs to the command.
@@ -70,10 +77,8 @@ and user namespaces.`,
 	fl.StringArrayVarP(&r.Env, "env", "e", nil, "set an environment variable: NAME=VALUE, or NAME or a pattern like 'APP_*' to pass yours")
 	fl.StringVarP(&r.Workdir, "workdir", "w", "", "working directory in the container")
 	fl.StringVarP(&r.User, "user", "u", "", "USER[:GROUP] to run as, by name or ID (ordinary users: only 0, to appear as root)")
-	fl.StringVar(&r.Entrypoint, "entrypoint", "", "override the image's entrypoint; an empty value removes it")
 	fl.StringVar(&r.App, "app", "", "use this application of a SIF: its environment and its runscript")
-	fl.StringVar(&r.Dialect, "dialect", "", "docker or apptainer: whose conventions to follow; by default apptainer for a SIF")
-	fl.BoolVar(&r.UseEntry, "entry", false, "add the host mounts and devices that jobs get ('entry' in the configuration)")
+	fl.StringVar(&r.Dialect, "dialect", "", "docker isolates a SIF, or with exec or --entry withholds your variables; apptainer acts like --entry")
 	fl.StringVar(&r.GPUs, "gpus", "", "GPUs to add: all, a count, or device=ID[,ID…] with indexes, UUIDs or CDI names")
 	fl.BoolVar(&r.NoRank, "no-rank", false, "run in isolation even under mpiexec, srun or flux run (not for MPI programs)")
 	fl.BoolVar(&r.PrivatePIDs, "pid", false, "give the command a private PID namespace")
@@ -114,6 +119,7 @@ func (a *app) run(ctx context.Context, r container.Request, f imageFlags) error 
 	r.OpenSettings = fmt.Sprint(f, a.cfg.Store.Dir)
 	r.Open = func(ctx context.Context) (*lifecycle.Image, error) {
 		procs.Restore(procs.All)
+		f.barOnly = true
 		return a.openImage(ctx, new(launch.Current()), r.Image, f, r.Args)
 	}
 	code, err := container.Run(ctx, r)

@@ -16,6 +16,8 @@ import (
 	"os"
 	"os/signal"
 	"path/filepath"
+	"slices"
+	"strings"
 	"syscall"
 	"time"
 
@@ -59,6 +61,9 @@ func prepared(file string) (*runtime.Holding, *runtime.Step, error) {
 	if os.Getenv("JOB_MUSTER_SHARED_DIRS") != "" {
 		return nil, nil, errors.New("the step has shared directories")
 	}
+	if slices.ContainsFunc(os.Environ(), changesContainer) {
+		return nil, nil, errors.New("the step has settings of Apptainer")
+	}
 	if now, _ := os.ReadFile(s.SettingsFile); !bytes.Equal(now, s.Settings) {
 		return nil, nil, errors.New("the node's settings have changed since the prolog")
 	}
@@ -74,4 +79,11 @@ func prepared(file string) (*runtime.Holding, *runtime.Step, error) {
 	defer cancel()
 	h, err := runtime.Hold(ctx, s.Hold)
 	return h, &s, err
+}
+
+// changesContainer reports whether a variable of the job may be one of Apptainer's that muster obeys or refuses.
+func changesContainer(variable string) bool {
+	name, _, _ := strings.Cut(variable, "=")
+	setting := strings.TrimPrefix(strings.TrimPrefix(name, "JOB_APPTAINER"), "JOB_SINGULARITY")
+	return setting != name && setting != "_CACHEDIR" && setting != "_TMPDIR" // many sites set those two for all users
 }

@@ -110,9 +110,8 @@ var scripts = []script{
 		muster run --report report.json $APP >/dev/null; cat report.json`},
 	{name: "run with the site's entries", needsMount: true, lines: `
 		HOME=/root muster run --entry $APP tool
-		cd /root && muster run --entry $APP sh -c 'pwd; /root/miniconda3/bin/tool'
-		echo 'entry: {binds: ["/scratch*"], env: [SITE=a]}' >a.yaml; muster --config a.yaml run --entry $APP sh -c 'echo $SITE'
-		muster run --entry $APP env | sort`},
+		cd /root && muster run --entry $APP /root/miniconda3/bin/tool
+		echo 'entry: {binds: ["/scratch*"], env: [SITE=a]}' >a.yaml; muster --config a.yaml run --entry $APP sh -c 'echo $SITE'`},
 	{name: "SIF", needsMount: true, lines: `
 		muster pull $APP app.sif; stat -c %a app.sif
 		muster pull $APP app.sif # fails

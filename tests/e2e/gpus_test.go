@@ -32,7 +32,8 @@ func TestGPUsWithoutCDI(t *testing.T) {
 	h := newHost(t, 0)
 	h.mockDriver()
 	h.env = []string{"CUDA_VISIBLE_DEVICES=3", "MUSTER_ENTRY_CDI_DIRS=" + h.newDir()}
-	for flag, want := range map[string]string{"--entry": "GPU 0\n/mine\n", "--gpus=all": "GPU 0\n/mine 3\n"} {
+	const want = "GPU 0\n/mine 3\n"
+	for _, flag := range []string{"--entry", "--gpus=all"} {
 		h.program("unshare", "--mount", "--propagation", "private", "sh", "-ec", installDriver, "sh",
 			binary, "run", flag, "--read-only", "-e", "LD_LIBRARY_PATH=/mine", ref,
 			"sh", "-c", "nvidia-smi; echo $LD_LIBRARY_PATH $CUDA_VISIBLE_DEVICES").expect(t, want)

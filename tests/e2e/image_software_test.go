@@ -47,11 +47,8 @@ func TestHomeDoesNotHideTheImagesSoftware(t *testing.T) {
 }
 
 func TestResultsBesideTheImagesSoftwareAreKept(t *testing.T) {
-	for _, c := range []struct {
-		uid     uint32
-		runtime string
-	}{{0, "runc"}, {0, "builtin"}, {somebody, "bwrap"}, {somebody, "builtin"}} {
-		h := newHost(t, c.uid)
+	for _, uid := range []uint32{0, somebody} {
+		h := newHost(t, uid)
 		base, err := toolboxLayer()
 		if err != nil {
 			t.Fatal(err)
@@ -63,18 +60,18 @@ func TestResultsBesideTheImagesSoftwareAreKept(t *testing.T) {
 			images.File(work+".cache/a.py", "x"), images.File(work+"start", "#!/bin/sh\n").With(0o755, 0, 0),
 		)}})
 		h.program("sh", "-ec", `mkdir ~/work; cd ~/work; mkfifo started go
-			run() { HOME=/ "$0" run --entry --runtime `+c.runtime+` -w "$PWD" `+ref+` sh -ec "$1" 2>/dev/null; }
+			run() { HOME=/ "$0" run --entry -w "$PWD" `+ref+` sh -ec "$1" 2>/dev/null; }
 			run 'echo unused >first'
 			run 'echo >started; read go <go; .cargo/bin/tool >third' &
 			read started <started
 			run '.cargo/bin/tool >second; echo lost >.cargo/out' || echo refused
 			run '.cargo/bin/tool >/dev/null; echo kept >data; echo kept >.cache'; rm data .cache; mkdir data
-			HOME=/ "$0" run --entry --runtime `+c.runtime+` -w "$PWD" --bind "$PWD/data:$PWD/.cargo/set" `+ref+` \
+			HOME=/ "$0" run --entry -w "$PWD" --bind "$PWD/data:$PWD/.cargo/set" `+ref+` \
 				sh -ec '.cargo/bin/tool >.cargo/set/bound' 2>/dev/null
 			rm data/bound; rmdir data
 			echo >go; wait $!; rm started go
 			cat first second third; ls -A`, binary).expect(t, "refused\nunused\nimage\nimage\nfirst\nsecond\nthird\n")
-		if c.uid != 0 {
+		if uid != 0 {
 			continue
 		}
 		h.program("unshare", "--mount", "--propagation", "private", "sh", "-ec", `mount --bind -o ro ~/work ~/work; cd ~/work

@@ -116,13 +116,14 @@ var sameOutput = []string{
 	`file=$($RUN mktemp); dirname $file; rm $file`,
 }
 
-// TestRunIsAnOrdinaryCommand gives the same lines and keys to "muster run" and "apptainer exec".
+// TestRunIsAnOrdinaryCommand gives the same lines and keys to "muster exec" and "apptainer exec".
 func TestRunIsAnOrdinaryCommand(t *testing.T) {
 	t.Parallel()
 	h := newHost(t, somebody)
 	h.useTool("apptainer")
-	h.must("pull", shellImage(t, "ordinary"), h.dir+"/app.sif")
-	muster, apptainer := binary+" -q run app.sif", "apptainer -s exec --home "+h.dir+" app.sif"
+	ref := shellImage(t, "ordinary")
+	h.must("pull", ref, h.dir+"/app.sif")
+	muster, apptainer := binary+" -q exec app.sif", "apptainer -s exec --home "+h.dir+" app.sif"
 	for name, dialogue := range dialogues {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -141,8 +142,11 @@ func TestRunIsAnOrdinaryCommand(t *testing.T) {
 		t.Run(where, func(t *testing.T) {
 			t.Parallel()
 			for _, line := range sameOutput {
-				if got, want := outputOf(t, muster, line), outputOf(t, apptainer, line); got != want || want == "" {
-					t.Errorf("%s\nmuster    %q\nApptainer %q", line, got, want)
+				want := outputOf(t, apptainer, line)
+				for _, run := range []string{muster, binary + " -q exec " + ref} {
+					if got := outputOf(t, run, line); got != want || want == "" {
+						t.Errorf("%s: %s\nmuster    %q\nApptainer %q", run, line, got, want)
+					}
 				}
 			}
 			// Apptainer may unmount the image before these children have finished, so there is no comparison.

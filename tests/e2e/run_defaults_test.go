@@ -3,38 +3,25 @@ package e2e
 import (
 	"fmt"
 	"os"
-	"path/filepath"
 	"slices"
 	"strings"
 	"testing"
-
-	"github.com/muster-hpc/muster/tests/images"
 )
 
-func TestEntryHasTemporaryDirectories(t *testing.T) {
+func TestExecHasTemporaryDirectories(t *testing.T) {
 	t.Parallel()
-	ref, withFiles := shellImage(t, "entry-tmp"), shellImage(t, "entry-own-tmp", images.File("tmp/input", "image\n"))
+	ref := shellImage(t, "entry-tmp")
 	for _, user := range []uint32{0, somebody} {
 		h, scratch := newHost(t, user), tempDir(t, user)
-		for _, c := range []struct{ image, tmpdir, script, want string }{
-			{ref, scratch, "mktemp", scratch},
-			{ref, "", "mktemp", "/tmp"},
-			{ref, scratch + "/missing", "mktemp", "/tmp"},
-			{ref, "", "mktemp -p /var/tmp", "/var/tmp"},
-			{withFiles, scratch, "grep -q image /tmp/input && mktemp", scratch},
-			{ref, "/tmp", "mktemp", "/tmp"},
-			{withFiles, "/tmp", "grep -q image /tmp/input && mktemp -p /var/tmp", "/var/tmp"},
+		for _, c := range []struct{ tmpdir, script, want string }{
+			{scratch, "mktemp", scratch}, {"", "mktemp", "/tmp"}, {"", "mktemp -p /var/tmp", "/var/tmp"},
 		} {
 			h.env = []string{"TMPDIR=" + c.tmpdir}
-			file := strings.TrimSpace(h.must("run", "--entry", c.image, "sh", "-c", c.script).stdout)
+			file := strings.TrimSpace(h.must("exec", ref, "sh", "-c", c.script).stdout)
 			err := os.Remove(file)
 			if err != nil || !strings.HasPrefix(file, c.want+"/tmp.") {
 				t.Errorf("user %d, %+v: %s, %v", user, c, file, err)
 			}
-		}
-		h.env = []string{"TMPDIR=" + scratch}
-		for _, bind := range []string{"tmpfs:/tmp", h.newDir() + ":" + filepath.Dir(scratch), scratch + ":" + scratch + ":ro"} {
-			h.must("run", "--entry", "--bind", bind, ref, "sh", "-ec", "file=$(mktemp); rm $file")
 		}
 	}
 }

@@ -134,7 +134,7 @@ func testOpenMPI4(in *instance) {
 		in.lines(runMPI+route+ref+" /hello", "h1 0/4 6", "h1 1/4 6", "h2 2/4 6", "h2 3/4 6")
 	}
 	for command, shown := range site.GuideJobs(in.t, "flux", ref) {
-		command = strings.Replace(command, " muster run ", " muster --store-dir /run/scratch/store run ", 1)
+		command = strings.Replace(command, " muster exec ", " muster --store-dir /run/scratch/store exec ", 1)
 		in.lines("OMPI_MCA_pml=ob1 OMPI_MCA_btl=self,tcp "+command, shown...)
 	}
 }

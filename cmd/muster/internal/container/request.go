@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"io"
 	"os"
-	"os/user"
 	"path"
 	"slices"
 	"strings"
@@ -21,9 +20,10 @@ import (
 	"github.com/muster-hpc/muster/cmd/muster/internal/container/entry"
 	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
 	"github.com/muster-hpc/muster/cmd/muster/internal/lifecycle"
+	"github.com/muster-hpc/muster/internal/jobenv"
 )
 
-// A Request is the command line and configuration of muster run.
+// A Request is the command line and configuration of muster run or muster exec.
 type Request struct {
 	Image         string
 	Args          []string
@@ -43,6 +43,7 @@ type Request struct {
 	NoRank        bool
 	PrivatePIDs   bool
 	UseEntry      bool
+	Exec          bool // implies UseEntry
 	Entry         entry.Config
 	Shared        Shared
 	Notes         io.Writer // gets what --quiet suppresses
@@ -76,19 +77,18 @@ func newPlan(r Request, environ []string) (p plan, err error) {
 	case !slices.Contains([]string{"", "docker", "apptainer"}, r.Dialect):
 		return p, input.Errorf("--dialect is %q: it must be docker or apptainer", r.Dialect)
 	}
+	r.UseEntry = r.UseEntry || r.Exec || r.Dialect == "apptainer"
 	p.Request = r
 	p.run = dialect.Run{
 		Args: r.Args, Unset: r.Env, Workdir: r.Workdir, User: r.User, App: r.App, Writable: r.Writable,
-		WritableSize: r.WritableSize, Image: r.Image, JobDirs: r.UseEntry, Caller: currentCaller(environ),
+		WritableSize: r.WritableSize, Image: r.Image, Exec: r.Exec, CleanEnv: r.Dialect == "docker", Caller: currentCaller(environ),
 	}
+	p.run.HostDevices = !p.run.Root && r.GPUs == "" // root could change the node's /dev, and --gpus hides the other GPUs
 	if ref, err := origin.ParseReference(r.Image); err == nil && ref.File != "" {
 		p.run.Image = ref.File
 	}
 	if !p.run.Root && dialect.IsRoot(r.User) {
 		p.run.User, p.run.RemapRoot = "", true
-	}
-	if r.UseEntry {
-		p.run.TmpDir = existingTmpDir(environ)
 	}
 	if r.HasEntrypoint {
 		p.run.Entrypoint = &r.Entrypoint
@@ -120,15 +120,6 @@ func currentCaller(environ []string) dialect.Caller {
 		_, _ = fmt.Sscanf(rest, "%o", &c.Umask)
 	}
 	return c
-}
-
-// existingTmpDir returns $TMPDIR, or "" if a container could not use it.
-func existingTmpDir(environ []string) string {
-	dir := runtime.Getenv(environ, "TMPDIR")
-	if !path.IsAbs(dir) || unix.Access(dir+"/.", unix.W_OK) != nil {
-		return ""
-	}
-	return dir
 }
 
 func (p *plan) addLauncher(env launch.Environment) error {
@@ -183,20 +174,24 @@ func wantsTerminal(flag string) (bool, error) {
 // spec applies the dialect that the user or the image asks for.
 func (p *plan) spec(image origin.Config) (runtime.Spec, error) {
 	isSIF := dialect.IsApptainer(image)
-	switch {
-	case p.App != "" && !isSIF:
+	if p.App != "" && !isSIF {
 		return runtime.Spec{}, input.Errorf("--app needs an image that Apptainer has built")
-	case p.Dialect == "docker" || p.Dialect == "" && !isSIF:
-		return dialect.Docker(p.run, image), nil
 	}
-	run := p.run
-	if run.Home == "" { // as under "env -"
-		if me, err := user.Current(); err == nil {
-			run.Home = me.HomeDir
+	if isSIF && p.Dialect == "" && !p.UseEntry { // which only the image could tell
+		p.UseEntry = true
+		if err := p.addSite(jobenv.Original()); err != nil {
+			return runtime.Spec{}, err
 		}
 	}
-	if names := dialect.IgnoredVariables(run.Environ); len(names) > 0 {
-		fmt.Fprintf(os.Stderr, "muster: ignoring %s; writes outside the bind mounts are discarded\n", strings.Join(names, ", "))
+	if !p.UseEntry {
+		return dialect.Docker(p.run, image), nil
 	}
-	return dialect.Apptainer(run, image)
+	if p.run.Root { // account.RestoreHome leaves root without one
+		p.run.Home = cmp.Or(p.run.Home, "/root")
+	}
+	spec, err := dialect.Apptainer(p.run, image)
+	if isSIF || p.Dialect == "apptainer" { // Apptainer uses the node's driver, whatever the image has or requires
+		spec.Root.Drivers.NVIDIA = nil
+	}
+	return spec, err
 }

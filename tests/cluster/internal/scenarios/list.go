@@ -34,6 +34,12 @@ var list = []scenario{
 		want: "Read-only",
 	},
 	{
+		name: "a step obeys or refuses the variables of Apptainer", options: "-N1 --image=$ONE",
+		script: `APPTAINER_BIND=model:/m APPTAINERENV_X=set srun sh -c 'cat /m/w; echo $X'
+			APPTAINER_CONTAINALL=1 srun ./where 2>&1 | grep -o APPTAINER_CONTAINALL`,
+		want: "job,set,APPTAINER_CONTAINALL",
+	},
+	{
 		name: "binds accumulate", options: "-N1 --image=$ONE --image-bind=model:/a:ro",
 		script: `srun --image-bind=run/model:/b sh -c 'cat /a/w /b/w; echo >/a/w || echo read-only'`,
 		want:   "job,step,read-only",

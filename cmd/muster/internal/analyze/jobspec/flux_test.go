@@ -22,6 +22,7 @@ var fluxExamples = []struct{ text, want string }{
 	{fluxEight + "#flux: --cwd=/w\nflux run -N8 --cwd sub muster run ./a x\nmuster run b.sif", "8 0 [{/w/sub/a 0} {/w/b.sif 1}]"},
 	{eight + "cat >job <<X\n#flux: -N$N\nX\nsrun muster run a", "8 0 [{a 0}]"},
 
+	{fluxEight + "flux run -N2 -x muster exec --writable a muster run b", "8 0 [{a 2}]"},
 	{fluxEight + "flux run -N2 -x muster -q run --entry -te A=b --bind /x a muster run b", "8 0 [{a 2}]"},
 	{fluxEight + "id=$(flux -v submit -N2 --wait apptainer exec docker://a x)", "8 0 [{a 2}]"},
 	{fluxEight + "flux mini run -n3 -o muster.image=a -S muster.image=b --env muster.image=c x", "8 0 [{a 3}]"},

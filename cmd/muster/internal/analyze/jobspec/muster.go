@@ -27,7 +27,7 @@ const musterShortSwitches = "Fhqt"
 // muster adds the image of a muster command, and returns the words that the command may run.
 func (r *scriptReader) muster(at place, args []string) (place, []string) {
 	rest := skipMusterFlags(args)
-	if len(rest) == 0 || !slices.Contains([]string{"run", "mount", "pull", "stage", "prestage"}, rest[0]) {
+	if len(rest) == 0 || !slices.Contains([]string{"run", "exec", "mount", "pull", "stage", "prestage"}, rest[0]) {
 		return at, args
 	}
 	verb, rest := rest[0], skipMusterFlags(rest[1:])
@@ -46,7 +46,8 @@ func (r *scriptReader) muster(at place, args []string) (place, []string) {
 			r.mountOn(at, skipMusterFlags(rest[1:]), s)
 		}
 	}
-	if len(rest) == 0 || verb != "run" {
+	runsCommand := verb == "run" || verb == "exec"
+	if len(rest) == 0 || !runsCommand {
 		return at, nil
 	}
 	at.container = true

@@ -2,8 +2,8 @@
 // into a runtime.Spec. There is one function for each set of conventions:
 //
 //	Docker     muster run: isolated from the host, with the image's environment and working directory
-//	Apptainer  muster run of a SIF: the caller's home, working directory and environment
-//	Job        a Slurm or Flux step: the job's directories, and its environment below the image's
+//	Apptainer  muster exec, run --entry and run of a SIF: the caller's home, working directory and environment
+//	Job        a Slurm or Flux step: the same, for tasks that the scheduler starts
 //	Pyxis      a step in pyxis's spelling: the image's working directory, and enroot's hooks
 //
 // They are pure: none reads a file, the environment of the process or the clock. testdata has their results.

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"encoding/json"
 	"os"
+	"reflect"
 	"slices"
 	"strings"
 	"testing"
@@ -57,7 +58,7 @@ func TestSharedDirectoryHidesNoMountOfTheSite(t *testing.T) {
 		shared := shareddirs.List{Dirs: []shareddirs.Dir{{Path: dir, Real: dir}}}
 		step := Step{Shared: shared, Site: site}
 		for name, spec := range map[string]runtime.Spec{
-			"run": Docker(Run{Shared: shared, Site: site}, oci), "job": Job(step, oci), "pyxis": Pyxis(step, oci),
+			"run": Docker(Run{Shared: shared, Site: site}, oci), "job": job(t, step, oci), "pyxis": Pyxis(step, oci),
 		} {
 			at := func(source string) int {
 				return slices.IndexFunc(spec.Root.Binds, func(b runtime.Bind) bool { return b.Source == source })
@@ -116,12 +117,20 @@ func step(t *testing.T, flags string) Step {
 	}
 }
 
+func job(t *testing.T, s Step, image origin.Config) runtime.Spec {
+	spec, err := Job(s, image)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return spec
+}
+
 func TestJob(t *testing.T) {
-	golden(t, "job-defaults", Job(step(t, "image=a"), oci))
-	golden(t, "job-sif", Job(step(t, "image=a image-env=MODE"), sif))
+	golden(t, "job-defaults", job(t, step(t, "image=a"), oci))
+	golden(t, "job-sif", job(t, step(t, "image=a image-env=MODE"), sif))
 	s := step(t, "image=a image-bind=in:/data:ro,tmpfs:/t,/same image-workdir=sub image-remap-root image-pytorch image-readonly")
 	s.Layer, s.Images = "/named/layer", []runtime.Bind{{Source: "/mnt/model", Target: "/data/model", ReadOnly: true}}
-	golden(t, "job-options", Job(s, oci))
+	golden(t, "job-options", job(t, s, oci))
 }
 
 func TestPyxis(t *testing.T) {
@@ -131,7 +140,7 @@ func TestPyxis(t *testing.T) {
 }
 
 func TestEmptyEntrypointIsNone(t *testing.T) {
-	if spec := Job(step(t, "image=a image-entrypoint"), origin.Config{Entrypoint: []string{""}}); spec.Startup != nil {
+	if spec := job(t, step(t, "image=a image-entrypoint"), origin.Config{Entrypoint: []string{""}}); spec.Startup != nil {
 		t.Errorf("%+v", spec.Startup)
 	}
 }
@@ -186,9 +195,58 @@ func withoutZeros(value any) any {
 	return value
 }
 
-func TestIgnoredVariables(t *testing.T) {
-	got := IgnoredVariables([]string{"HOME=/h", "APPTAINER_HOME=/h", "APPTAINER_BIND=/a", "APPTAINER_OVERLAY=", "SINGULARITY_MOUNT=src=/a,dst=/b"})
-	if len(got) != 1 || got[0] != "SINGULARITY_MOUNT" {
-		t.Errorf("got %q", got)
+// bothDialects describes the containers of "muster exec" and of a step for the same caller.
+func bothDialects(t *testing.T, env string) (exec, task runtime.Spec, execErr, taskErr error) {
+	s := step(t, "image=a")
+	s.Environ, s.Site, s.HostPaths = caller(env).Environ, entry.Entry{}, nil
+	exec, execErr = Apptainer(Run{Caller: caller(env), Exec: true, Args: []string{"true"}}, oci)
+	task, taskErr = Job(s, oci)
+	return exec, task, execErr, taskErr
+}
+
+func TestStepGetsWhatExecGets(t *testing.T) {
+	for _, env := range []string{
+		"", "APPTAINER_BIND=in:/in:ro APPTAINERENV_MODE=mine APPTAINERENV_PREPEND_PATH=/first", "SINGULARITY_WRITABLE_TMPFS=1",
+		"APPTAINER_HOME=/home/u APPTAINER_CONTAIN=false APPTAINER_OVERLAY= APPTAINER_CACHEDIR=/cache",
+	} {
+		exec, task, execErr, taskErr := bothDialects(t, env)
+		if execErr != nil || taskErr != nil {
+			t.Fatal(env, execErr, taskErr)
+		}
+		if task.Root.Tree = ""; !reflect.DeepEqual(exec.Root, task.Root) || exec.JobDirs != task.JobDirs {
+			t.Errorf("%s:\nexec %+v\nstep %+v", env, exec, task)
+		}
+		for _, name := range []string{"HOME", "PATH", "MODE"} {
+			if want, got := runtime.Getenv(exec.Command.Env, name), runtime.Getenv(task.Command.Env, name); got != want {
+				t.Errorf("%s: the step's %s is %q, want %q", env, name, got, want)
+			}
+		}
+		if exec.Root.ReadOnly == strings.Contains(env, "WRITABLE") || !slices.Equal(exec.Command.Args, []string{"true"}) {
+			t.Errorf("%s: %+v", env, exec)
+		}
+	}
+}
+
+func TestUnsupportedVariablesAreRefused(t *testing.T) {
+	for _, env := range []string{
+		"APPTAINER_CONTAINALL=1", "SINGULARITY_CONTAIN=true", "APPTAINER_NO_HOME=1", "APPTAINER_NO_MOUNT=home", "APPTAINER_HOME=/other",
+		"APPTAINER_OVERLAY=o.img", "APPTAINER_WRITABLE=1", "SINGULARITY_MOUNT=src=/a,dst=/b", "APPTAINER_ENV_FILE=f",
+	} {
+		_, _, execErr, taskErr := bothDialects(t, env)
+		for _, err := range []error{execErr, taskErr} {
+			if err == nil || !strings.Contains(err.Error(), nameOf(env)) {
+				t.Errorf("%s: %v", env, err)
+			}
+		}
+	}
+}
+
+func TestCleanEnvKeepsTheSelectionOfGPUs(t *testing.T) {
+	exec, _, execErr, taskErr := bothDialects(t, "APPTAINER_CLEANENV=1 TOKEN=secret CUDA_VISIBLE_DEVICES=1")
+	if env := exec.Command.Env; execErr != nil || runtime.Getenv(env, "TOKEN") != "" || runtime.Getenv(env, "CUDA_VISIBLE_DEVICES") != "1" {
+		t.Errorf("%q, %v", env, execErr)
+	}
+	if taskErr == nil {
+		t.Error("a step ignores APPTAINER_CLEANENV")
 	}
 }

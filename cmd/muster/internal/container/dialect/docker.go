@@ -2,7 +2,6 @@ package dialect
 
 import (
 	"cmp"
-	"path"
 	"slices"
 	"strings"
 
@@ -10,7 +9,6 @@ import (
 	"github.com/muster-hpc/muster/agent/runtime"
 	"github.com/muster-hpc/muster/cmd/muster/internal/container/entry"
 	"github.com/muster-hpc/muster/cmd/muster/internal/container/shareddirs"
-	"github.com/muster-hpc/muster/internal/hostpath"
 )
 
 // A Run is a validated muster run, and what is known of its caller.
@@ -29,23 +27,17 @@ type Run struct {
 	RemapRoot     bool // an ordinary user appears as root; User is then empty
 
 	Site         entry.Entry
-	JobDirs      bool     // mount the caller's home, working and temporary directories, as for a job
-	TmpDir       string   // with JobDirs: the caller's $TMPDIR, if it exists
 	LauncherEnv  []string // the variables of a parallel launcher
 	LauncherDirs []string // where it keeps sockets and shared memory
 	PMILibrary   string   // the host path of the launcher's PMI library; see runtime.Drivers
 
+	// These apply to Apptainer only.
+	Exec        bool // ignore the image's ENTRYPOINT and USER
+	CleanEnv    bool // like APPTAINER_CLEANENV
+	HostDevices bool // mount the node's /dev
+
 	Image string // as an absolute path, if it is a file
 	Caller
-}
-
-// A Caller is the process that asks for a container.
-type Caller struct {
-	Root    bool
-	Environ []string
-	Home    string
-	Dir     string // without symbolic links; empty if it was deleted
-	Umask   int
 }
 
 // Mounts returns the bind mounts that do not depend on the image.
@@ -64,24 +56,6 @@ func IsRoot(user string) bool {
 	return slices.Contains([]string{"0", "root"}, name) && slices.Contains([]string{"", "0", "root"}, group)
 }
 
-// tmpDirFor returns TmpDir, unless the command may be unable to write there: root runs it as another user, or a mount hides the directory.
-func (r Run) tmpDirFor(image origin.Config) string {
-	if r.Root && !IsRoot(cmp.Or(r.User, image.User, "root")) {
-		return ""
-	}
-	dir, writable := path.Clean(r.TmpDir), true
-	for _, b := range r.Mounts() { // the innermost comes last
-		if hostpath.Contains(b.Target, dir) {
-			hasDir := b.Source == b.Target || b.Target == dir
-			writable = hasDir && !b.ReadOnly
-		}
-	}
-	if !writable {
-		return ""
-	}
-	return r.TmpDir
-}
-
 // Docker combines the image's configuration and the user's overrides by Docker's rules.
 func Docker(r Run, image origin.Config) runtime.Spec {
 	if r.Entrypoint != nil {
@@ -92,10 +66,6 @@ func Docker(r Run, image origin.Config) runtime.Spec {
 	}
 	// Unlike a job step, this container inherits no LD_LIBRARY_PATH that setting one could overwrite.
 	env := slices.Concat(image.Env, r.Site.Env(append([]string{"LD_LIBRARY_PATH="}, image.Env...)), r.LauncherEnv)
-	tmpDir := r.tmpDirFor(image)
-	if _, isSet := runtime.LookupEnv(env, "TMPDIR"); tmpDir != "" && !isSet {
-		env = append(env, "TMPDIR="+tmpDir)
-	}
 	if r.RemapRoot {
 		env = append(env, "HOME=/root")
 	}
@@ -113,13 +83,9 @@ func Docker(r Run, image origin.Config) runtime.Spec {
 	if len(r.Args) > 0 {
 		image.Cmd = r.Args
 	}
-	binds := r.Mounts()
-	if r.RemapRoot && r.JobDirs && path.IsAbs(r.Home) && r.Home != "/" {
-		binds = runtime.OrderBinds(append([]runtime.Bind{{Source: r.Home, Target: "/root", Optional: true}}, binds...))
-	}
 	spec := runtime.Spec{
 		Root: runtime.HoldOptions{
-			Binds: binds, RemapRoot: r.RemapRoot, ReadOnly: !r.Writable, WritableSize: r.WritableSize,
+			Binds: r.Mounts(), RemapRoot: r.RemapRoot, ReadOnly: !r.Writable, WritableSize: r.WritableSize,
 			Caches: cacheDirs(image.Env, env), Drivers: r.Site.DriversFor(env, r.Environ),
 		},
 		Command: runtime.Command{
@@ -128,9 +94,6 @@ func Docker(r Run, image origin.Config) runtime.Spec {
 		},
 	}
 	spec.Root.Drivers.PMILibrary = r.PMILibrary
-	if r.JobDirs {
-		spec.JobDirs = runtime.JobDirs{Home: r.Home, Workdir: r.Dir, PWD: runtime.Getenv(r.Environ, "PWD"), Tmp: tmpDir, NodeTmp: true}
-	}
 	if runtime.Getenv(env, runtime.ScriptsVariable) != "" {
 		spec.Startup = &runtime.Startup{Overrides: r.Env}
 	}

@@ -39,26 +39,50 @@ type Tasks struct {
 	PMILibrary            string // the host path of the launcher's PMI library; see runtime.Drivers
 }
 
-// Job describes a container that is as close to the host as possible: tasks keep the job's working directory, and
-// the variables that the image does not set.
-func Job(s Step, image origin.Config) runtime.Spec {
-	spec := s.container(image, false)
-	spec.JobDirs.Workdir, spec.JobDirs.PWD = s.Dir, runtime.Getenv(s.Environ, "PWD")
+// Job describes the container of Apptainer for a scheduler's tasks. They keep the variables that the image does not set.
+func Job(s Step, image origin.Config) (runtime.Spec, error) {
+	h, err := hostOf(Caller{Environ: s.Environ, Home: s.home(), Dir: s.Dir}, "CLEANENV") // tasks need the scheduler's variables
+	if err != nil {
+		return runtime.Spec{}, err
+	}
+	if h.writable && s.Options.Writable == nil {
+		s.Options.Writable = new(true)
+	}
+	s.Options.Binds = append(h.binds, s.Options.Binds...)
+	if !s.Options.HideHome {
+		image.Env = without(image.Env, "HOME") // also for the prolog, which does not know the job's
+	}
+	var overrides []string
+	image.Env, overrides = h.adaptImage(image, h.env)
+	spec := s.container(image, overrides)
+	h.addDirs(&spec)
 	spec.Command.Dir = s.workdir(s.Dir)
 	if s.Options.PyTorch != nil && *s.Options.PyTorch {
 		s.addPyTorchEnv(&spec)
 	}
-	return spec
+	return spec, nil
+}
+
+// home returns the job's home directory, or "" if it is not to be mounted.
+func (s Step) home() string {
+	if home := runtime.Getenv(s.Environ, "HOME"); path.IsAbs(home) && !s.Options.HideHome {
+		return home
+	}
+	return ""
 }
 
 // Pyxis describes the container that pyxis and enroot would make.
 func Pyxis(s Step, image origin.Config) runtime.Spec {
-	spec := s.container(image, !s.Options.HideHome)
+	if s.home() != "" {
+		image.Env = without(image.Env, "HOME")
+	}
+	spec := s.container(image, nil)
+	host{dirs: runtime.JobDirs{Home: s.home(), Tmp: runtime.Getenv(s.Environ, "TMPDIR")}}.addDirs(&spec)
 	spec.Root.Workdir = path.Join("/", image.WorkingDir)
 	if home := runtime.Getenv(spec.Command.Env, "HOME"); s.Options.HideHome && path.IsAbs(home) {
 		spec.Root.Home = home
 	}
-	spec.Root.Optional = append(spec.Root.Optional, "/etc/hostname", "/etc/localtime", "/etc/machine-id")
+	spec.Root.Optional = append(spec.Root.Optional, "/etc/hostname", "/etc/machine-id")
 	spec.Command.Dir = s.workdir("/")
 	spec.Tasks.Unset = []string{"LANG", "LANGUAGE", "LC_ALL"} // the image may lack the host's locale
 	_, pytorch := runtime.LookupEnv(slices.Concat(s.Environ, spec.Command.Env), "PYTORCH_VERSION")
@@ -71,25 +95,20 @@ func Pyxis(s Step, image origin.Config) runtime.Spec {
 	return spec
 }
 
-// container is what Job and Pyxis have in common. With preferJobHome, the job's HOME overrides the image's.
-func (s Step) container(image origin.Config, preferJobHome bool) runtime.Spec {
+// container is what Job and Pyxis have in common. The variables in overrides win over the image's.
+func (s Step) container(image origin.Config, overrides []string) runtime.Spec {
 	o := s.Options
 	spec := runtime.Spec{
 		Root: runtime.HoldOptions{
 			Tree: s.Tree, Layer: s.Layer, Scratch: s.Scratch, WritableSize: s.WritableSize, ReadOnly: o.ReadOnly(),
-			RemapRoot: o.RemapRoot, Optional: []string{"/tmp", "/var/tmp"},
+			RemapRoot: o.RemapRoot,
 		},
-		JobDirs: runtime.JobDirs{Tmp: runtime.Getenv(s.Environ, "TMPDIR")},
 	}
 	s.Site.Apply(&spec.Root)
 	_ = spec.Root.Show(s.HostPaths, "") // only a list of binds can be invalid
 
-	home := runtime.Getenv(s.Environ, "HOME")
-	if !o.HideHome && path.IsAbs(home) {
-		spec.JobDirs.Home = home
-		if o.RemapRoot {
-			spec.Root.Binds = append(spec.Root.Binds, runtime.Bind{Source: home, Target: "/root", Optional: true})
-		}
+	if s.home() != "" && o.RemapRoot {
+		spec.Root.Binds = append(spec.Root.Binds, runtime.Bind{Source: s.home(), Target: "/root", Optional: true})
 	}
 	chosen := slices.Concat(spec.Root.Binds, o.Binds, s.Images)
 	shared := s.Shared.Binds(chosen)
@@ -100,21 +119,20 @@ func (s Step) container(image origin.Config, preferJobHome bool) runtime.Spec {
 	_, hasHome := runtime.LookupEnv(env, "HOME")
 	if o.RemapRoot {
 		env = append(env, "HOME=/root")
-	} else if home != "" && (preferJobHome || !hasHome) {
+	} else if home := runtime.Getenv(s.Environ, "HOME"); home != "" && !hasHome {
 		env = append(env, "HOME="+home)
 	}
-	var kept []string
 	for _, name := range o.Env {
 		if value, ok := runtime.LookupEnv(s.Environ, name); ok {
-			kept = append(kept, name+"="+value)
+			overrides = append(overrides, name+"="+value)
 		}
 	}
-	spec.Command.Env = append(env, kept...)
+	spec.Command.Env = append(env, overrides...)
 	spec.Root.Caches = cacheDirs(image.Env, spec.Command.Env)
 	spec.Root.Drivers = s.Site.DriversFor(spec.Command.Env, s.Environ)
 	spec.Root.Drivers.PMILibrary = s.Tasks.PMILibrary
 
-	startup := runtime.Startup{Login: o.Pyxis, Overrides: kept} // enroot starts a login shell
+	startup := runtime.Startup{Login: o.Pyxis, Overrides: overrides} // enroot starts a login shell
 	if o.Entrypoint {
 		startup.Entrypoint = entrypoint(image.Entrypoint)
 	}

@@ -1,6 +1,7 @@
 package job
 
 import (
+	"cmp"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -45,13 +46,14 @@ func DescribeContainer(c *hook.Call, s *Request, tree, layer string, images []ru
 	if err != nil {
 		return runtime.Spec{}, err
 	}
-	describe := dialect.Job
-	if s.Options.Pyxis {
-		describe = dialect.Pyxis
-	}
-	return describe(dialect.Step{
+	step := dialect.Step{
 		Options: s.Options, Dir: s.Dir, Environ: s.Environ, HostPaths: s.HostPaths, Nodes: len(s.Hosts), Tasks: s.Tasks,
 		Tree: tree, Layer: layer, Scratch: c.Hooks.Containers, Images: images, Shared: s.Shared, Site: site,
 		WritableSize: int64(c.Run.WritableSize),
-	}, image), site.CheckDevices()
+	}
+	if s.Options.Pyxis {
+		return dialect.Pyxis(step, image), site.CheckDevices()
+	}
+	spec, err := dialect.Job(step, image)
+	return spec, cmp.Or(err, site.CheckDevices())
 }

@@ -5,11 +5,11 @@ Command:
     Env:
         - PATH=/bin
         - MUSTER_ENV_SCRIPTS=/.singularity.d/env
+        - HOME=/home/u
         - SINGULARITY_CONTAINER=/images/app.sif
         - SINGULARITY_NAME=app.sif
         - APPTAINER_CONTAINER=/images/app.sif
         - APPTAINER_NAME=app.sif
-        - HOME=/home/u
         - APPTAINER_APPNAME=one
         - SINGULARITY_APPNAME=one
     HasUmask: true
@@ -17,6 +17,7 @@ Command:
 JobDirs:
     Home: /home/u
     PWD: /scratch/u
+    Tmp: /local
     Workdir: /lustre/u
 Root:
     Caches:

@@ -5,16 +5,17 @@ Command:
     Env:
         - PATH=/bin
         - MUSTER_ENV_SCRIPTS=/.singularity.d/env
+        - HOME=/home/u
         - SINGULARITY_CONTAINER=/images/app.sif
         - SINGULARITY_NAME=app.sif
         - APPTAINER_CONTAINER=/images/app.sif
         - APPTAINER_NAME=app.sif
-        - HOME=/home/u
     HasUmask: true
     Umask: 63
 JobDirs:
     Home: /home/u
     PWD: /scratch/u
+    Tmp: /local
     Workdir: /lustre/u
 Root:
     Caches:

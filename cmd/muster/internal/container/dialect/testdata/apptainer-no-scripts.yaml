@@ -8,17 +8,18 @@ Command:
         - TERM=xterm
         - PATH=/bin
         - MUSTER_ENV_SCRIPTS=/.singularity.d/env
+        - HOME=/home/u
         - SINGULARITY_CONTAINER=/images/app.sif
         - SINGULARITY_NAME=app.sif
         - APPTAINER_CONTAINER=/images/app.sif
         - APPTAINER_NAME=app.sif
-        - HOME=/home/u
         - MUSTER_ENV_SCRIPTS=
     HasUmask: true
     Umask: 63
 JobDirs:
     Home: /home/u
     PWD: /scratch/u
+    Tmp: /local
     Workdir: /lustre/u
 Root:
     Caches:

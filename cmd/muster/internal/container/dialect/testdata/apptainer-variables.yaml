@@ -5,11 +5,11 @@ Command:
     Env:
         - PATH=/bin
         - MUSTER_ENV_SCRIPTS=/.singularity.d/env
+        - HOME=/home/u
         - SINGULARITY_CONTAINER=/images/app.sif
         - SINGULARITY_NAME=app.sif
         - APPTAINER_CONTAINER=/images/app.sif
         - APPTAINER_NAME=app.sif
-        - HOME=/home/u
         - A=old
         - B=1
         - A=new
@@ -22,6 +22,7 @@ Command:
 JobDirs:
     Home: /home/u
     PWD: /scratch/u
+    Tmp: /local
     Workdir: /lustre/u
 Root:
     Binds:

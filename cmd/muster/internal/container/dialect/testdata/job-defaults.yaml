@@ -1,9 +1,9 @@
 Command:
     Env:
-        - PATH=/opt/bin
-        - HOME=/home/app
         - MODE=image
         - PYTORCH_VERSION=2
+        - HOME=/home/u
+        - PATH=/opt/bin:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin
         - SITE=1
 JobDirs:
     Home: /home/u
@@ -17,14 +17,15 @@ Root:
           Source: /sw/site
           Target: /data/site
     Caches:
-        - /home/app/.cache
-        - /home/app/.config/matplotlib
-        - /home/app/.nv
-        - /home/app/.triton
+        - /home/u/.cache
+        - /home/u/.config/matplotlib
+        - /home/u/.nv
+        - /home/u/.triton
     Optional:
-        - /tmp
-        - /var/tmp
         - /projects
         - /var/spool/slurmd
+        - /tmp
+        - /var/tmp
+        - /etc/localtime
     ReadOnly: true
     Tree: /mnt/rootfs

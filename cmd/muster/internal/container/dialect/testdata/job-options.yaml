@@ -1,10 +1,10 @@
 Command:
     Dir: /lustre/u/sub
     Env:
-        - PATH=/opt/bin
-        - HOME=/home/app
         - MODE=image
         - PYTORCH_VERSION=2
+        - HOME=/home/u
+        - PATH=/opt/bin:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin
         - SITE=1
         - HOME=/root
         - MASTER_ADDR=n1
@@ -41,10 +41,11 @@ Root:
         - /root/.triton
     Layer: /named/layer
     Optional:
-        - /tmp
-        - /var/tmp
         - /projects
         - /var/spool/slurmd
+        - /tmp
+        - /var/tmp
+        - /etc/localtime
     ReadOnly: true
     RemapRoot: true
     Tree: /mnt/rootfs

@@ -2,8 +2,8 @@ Command:
     Env:
         - PATH=/bin
         - MUSTER_ENV_SCRIPTS=/.singularity.d/env
-        - SITE=1
         - HOME=/home/u
+        - SITE=1
         - MODE=host
 JobDirs:
     Home: /home/u
@@ -22,10 +22,11 @@ Root:
         - /home/u/.nv
         - /home/u/.triton
     Optional:
-        - /tmp
-        - /var/tmp
         - /projects
         - /var/spool/slurmd
+        - /tmp
+        - /var/tmp
+        - /etc/localtime
     ReadOnly: true
     Tree: /mnt/rootfs
 Startup:

@@ -1,7 +1,6 @@
 Command:
     Env:
         - PATH=/opt/bin
-        - HOME=/home/app
         - MODE=image
         - PYTORCH_VERSION=2
         - SITE=1
@@ -24,12 +23,12 @@ Root:
         - /home/u/.nv
         - /home/u/.triton
     Optional:
-        - /tmp
-        - /var/tmp
         - /projects
         - /var/spool/slurmd
-        - /etc/hostname
+        - /tmp
+        - /var/tmp
         - /etc/localtime
+        - /etc/hostname
         - /etc/machine-id
     Tree: /mnt/rootfs
     Workdir: /workspace

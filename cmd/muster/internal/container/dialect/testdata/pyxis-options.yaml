@@ -24,12 +24,12 @@ Root:
         - /home/app/.triton
     Home: /home/app
     Optional:
-        - /tmp
-        - /var/tmp
         - /projects
         - /var/spool/slurmd
-        - /etc/hostname
+        - /tmp
+        - /var/tmp
         - /etc/localtime
+        - /etc/hostname
         - /etc/machine-id
     Tree: /mnt/rootfs
     Workdir: /workspace
