@@ -81,7 +81,7 @@ static inline pid_t save_guard(pid_t group)
 static inline void save_supervise(const char *name, const char *dir, int relay)
 {
 	sigset_t all, before;
-	int status = 0, failed;
+	int status = 0, cancelled = 0, failed;
 	pid_t child, guard;
 
 	if (dir && access(dir, W_OK)) {
@@ -104,12 +104,16 @@ static inline void save_supervise(const char *name, const char *dir, int relay)
 	while (waitpid(child, &status, WNOHANG) == 0) {
 		int sig = sigwaitinfo(&all, NULL);
 
+		cancelled |= sig == SIGTERM;
 		if (relay && sig > 0 && sig != SIGCHLD) // Flux makes each task a process group, and signals all of it
 			kill(getpgid(child) == child ? -child : child, sig);
 	}
 	if (guard > 0 && !kill(guard, SIGKILL))
 		waitpid(guard, NULL, 0);
-	failed = save_request(name, dir, status != 0);
+	cancelled |= WIFSIGNALED(status) && WTERMSIG(status) == SIGTERM;
+	if (cancelled) // SIGKILL follows, after which nothing can be printed
+		dprintf(2, "muster: saving the container; it was not saved unless a later line says so\n");
+	failed = save_request(name, dir, status != 0 || cancelled);
 	if (WIFSIGNALED(status)) {
 		prctl(PR_SET_DUMPABLE, 0, 0, 0, 0); // keep the task's own core file
 		signal(WTERMSIG(status), SIG_DFL);

@@ -44,7 +44,7 @@ var folders = map[string][]string{
 	"cmd/muster/internal/scheduler":  {"importer prolog step", "controller", "queue", "job", "hook"},
 	"cmd/muster/internal/open":       {".", "jobswarm"},
 	"cmd/muster/internal/config":     {"credprovider registries", "."},
-	"cmd/muster/internal/container":  {"apptainer", ".", "dialect", "entry jobopts shareddirs"},
+	"cmd/muster/internal/container":  {"apptainer", ".", "dialect", "entry jobopts save shareddirs"},
 	"cmd/muster/internal/cli":        {"units", "input render"},
 }
 

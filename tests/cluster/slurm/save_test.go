@@ -72,6 +72,12 @@ func TestSaveOfFailedTasks(t *testing.T) {
 		save+`sh -c 'echo cancelled >/which; : >ready; while :; do :; done' 2>/dev/null &`,
 		`until [ -e ready ]; do sleep 0.1; done; scancel -s TERM $SLURM_JOB_ID.5; wait`, show),
 		"env.sqsh", "1", "good", "half", "good", "cancelled")
+
+	id, out := c.batch(save + `sh -c 'echo last >/which; echo written; while :; do :; done'`)
+	c.prints(out, "written")
+	c.ok("scancel", id)
+	c.prints(out, "env.sqsh.failed")
+	c.same(c.script(show), "good", "last")
 }
 
 // A job's --image-save is never overwritten or skipped in silence.

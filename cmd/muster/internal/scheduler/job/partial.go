@@ -10,18 +10,16 @@ import (
 	"time"
 
 	"github.com/muster-hpc/muster/cmd/muster/internal/account"
+	"github.com/muster-hpc/muster/cmd/muster/internal/container/save"
 )
-
-// PartialSavePrefix starts the name of a saved container until it is complete. While such a file exists, a symbolic link of
-// the same name in the job's ContainersDir points to it.
-const PartialSavePrefix = ".muster-save-"
 
 const removeTimeout = 10 * time.Second
 
-// removePartialSaves deletes the files to which killed steps have left links in dir. It does so as their user, who chose
+// removePartialSaves deletes the incomplete saved containers to which killed steps have left links of the same name in dir.
+// It does so as their user, who chose
 // the paths, and whose directories may deny access to root.
 func removePartialSaves(dir string, uid uint32) error {
-	links, _ := filepath.Glob(filepath.Join(dir, PartialSavePrefix+"*"))
+	links, _ := filepath.Glob(filepath.Join(dir, save.PartialPrefix+"*"))
 	var files []string
 	for _, link := range links {
 		if file, _ := os.Readlink(link); filepath.Base(file) == filepath.Base(link) {

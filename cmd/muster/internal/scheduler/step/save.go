@@ -8,9 +8,7 @@ import (
 	"io/fs"
 	"net"
 	"os"
-	"os/exec"
 	"path/filepath"
-	"runtime"
 	"slices"
 	"strings"
 	"sync/atomic"
@@ -19,15 +17,12 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/muster-hpc/muster/agent/control"
-	"github.com/muster-hpc/muster/agent/image"
+	"github.com/muster-hpc/muster/cmd/muster/internal/container/save"
 	"github.com/muster-hpc/muster/cmd/muster/internal/scheduler/hook"
 	"github.com/muster-hpc/muster/cmd/muster/internal/scheduler/job"
 	"github.com/muster-hpc/muster/internal/hostpath"
-	"github.com/muster-hpc/muster/internal/jobenv"
 	"github.com/muster-hpc/muster/jobhooks"
 )
-
-const saveTimeout = 4 * time.Hour
 
 // attachedDirs are the private directories that a job's containers get (jobhooks/slurm/spank/task.h).
 var attachedDirs = []string{"/tmp", "/var/tmp", "/dev/shm"}
@@ -67,16 +62,12 @@ func startSaver(s *step, from savedImage, named *namedContainer, containers stri
 		}
 		v.inContainer = true // the tasks check the directory
 	} else {
-		if st, err := os.Stat(v.path); err == nil && !st.Mode().IsRegular() {
-			return nil, errors.New("it exists and is not a regular file")
-		}
-		if err := unix.Access(filepath.Dir(v.path), unix.W_OK); err != nil {
-			return nil, fmt.Errorf("directory %s: %w", filepath.Dir(v.path), err)
+		if err := save.CheckPath(v.path); err != nil {
+			return nil, err
 		}
 		v.replaceable = v.replaceableVersion(s)
 	}
-	_, err = exec.LookPath(jobenv.Program("mksquashfs"))
-	if err != nil {
+	if err := save.CheckProgram(); err != nil {
 		return nil, fmt.Errorf("node %s needs squashfs-tools: %w", s.Here, err)
 	}
 	if v.listener, err = net.ListenUnix("unix", &net.UnixAddr{Name: "@" + v.name}); err != nil {
@@ -161,9 +152,9 @@ func umaskOf(pid int32) fs.FileMode {
 	return umask
 }
 
-// save replaces the file atomically: it may be the step's own image, and other nodes may write it too.
+// save returns a warning, which may be empty.
 func (v *saver) save(ctx context.Context, t endedTask) (warning string, _ error) {
-	ctx, cancel := context.WithTimeout(ctx, saveTimeout)
+	ctx, cancel := context.WithTimeout(ctx, save.Timeout)
 	defer cancel()
 	if err := v.image.verify(ctx); err != nil {
 		return "", fmt.Errorf("%s: %w", v.path, err)
@@ -175,38 +166,22 @@ func (v *saver) save(ctx context.Context, t endedTask) (warning string, _ error)
 		}
 		dir = fmt.Sprintf("/proc/self/fd/%d", t.dir.Fd())
 	}
-	partial := dir + "/" + job.PartialSavePrefix + rand.Text()
+	config, err := job.ReadImageConfig(v.image.tree)
+	if err != nil {
+		return "", err
+	}
+	target := dir + "/" + filepath.Base(v.path)
+	partial := save.Partial(target)
 	defer v.removeIfKilled(partial)()
-	f, err := os.OpenFile(partial, os.O_RDWR|os.O_CREATE|os.O_EXCL, 0o600)
-	if err != nil {
-		return "", fmt.Errorf("%s: %w", v.path, errors.Unwrap(err))
+	defer os.Remove(partial)
+	c := save.Container{Root: t.root, Image: v.image.tree, Config: config, Umask: t.umask, Holder: int(v.holder.Load()), Waiter: t.pid}
+	if err := c.Write(ctx, partial, target); err != nil {
+		return "", fmt.Errorf("%s: %w", v.path, err)
 	}
-	defer os.Remove(f.Name())
-	defer f.Close()
-	cmd := exec.CommandContext(ctx, jobenv.Program("mksquashfs"), "/proc/self/fd/3/.", "/proc/self/fd/4",
-		"-noappend", "-no-progress", "-all-root", "-exit-on-error", "-mem", "256M", "-comp", "gzip", "-Xcompression-level", "1")
-	cmd.Env = jobenv.For(cmd.Path, os.Environ())
-	cmd.ExtraFiles, cmd.WaitDelay = []*os.File{t.root, f}, time.Second
-	cmd.SysProcAttr = newUserNamespace(true) // to read the container's files whatever their mode
-	if err := addEnrootConfig(cmd, v.image.tree, fmt.Sprintf("/proc/self/fd/%d", t.root.Fd())); err != nil {
-		return "", err
+	if v.hasFailed {
+		return save.KeepFailed(partial, target, v.path)
 	}
-	stderr := hook.Limited{Left: 600}
-	cmd.Stderr = &stderr
-	resume := pauseContainer(int(v.holder.Load()), t.pid)
-	err = runWithSignalsBlocked(cmd)
-	resume()
-	if err != nil {
-		return "", fmt.Errorf("%s: mksquashfs: %w: %s", v.path, err, stderr.Kept.String())
-	}
-	target, mode := dir+"/"+filepath.Base(v.path), 0o666&^t.umask
-	if old, err := os.Stat(target); err == nil {
-		mode = old.Mode().Perm()
-	}
-	if err := errors.Join(f.Chmod(mode), f.Sync()); err != nil {
-		return "", err
-	}
-	return v.moveIntoPlace(f.Name(), target)
+	return v.moveIntoPlace(partial, target)
 }
 
 // removeIfKilled has the job's epilog delete a file, until cancel is called. If it cannot, saving is still worth trying.
@@ -220,54 +195,6 @@ func (v *saver) removeIfKilled(file string) (cancel func()) {
 	link := filepath.Join(v.containers, filepath.Base(file))
 	_ = os.Symlink(file, link)
 	return func() { _ = os.Remove(link) }
-}
-
-// runWithSignalsBlocked protects a command from the signals that a scheduler sends to all processes of a step. Ignoring them
-// is not enough, because mksquashfs installs its own handlers.
-func runWithSignalsBlocked(cmd *exec.Cmd) error {
-	var all, before unix.Sigset_t
-	for i := range all.Val {
-		all.Val[i] = ^all.Val[i]
-	}
-	runtime.LockOSThread() // the child inherits this thread's mask
-	_ = unix.PthreadSigmask(unix.SIG_BLOCK, &all, &before)
-	err := cmd.Start()
-	_ = unix.PthreadSigmask(unix.SIG_SETMASK, &before, nil)
-	runtime.UnlockOSThread()
-	if err != nil {
-		return err
-	}
-	return cmd.Wait()
-}
-
-// addEnrootConfig has mksquashfs store the configuration of the image at tree as enroot does. root is the container being
-// saved. An image from enroot or Apptainer already carries its configuration, and the tasks' edits are kept.
-func addEnrootConfig(mksquashfs *exec.Cmd, tree, root string) error {
-	config, err := job.ReadImageConfig(tree)
-	if st, missing := os.Lstat(filepath.Join(tree, "etc/rc")); err != nil || missing == nil && st.Mode().IsRegular() {
-		return err
-	}
-	var replaced []string
-	for i, f := range image.EnrootFiles(config) {
-		original, current := string(hook.ReadOr(tree+f.Path)), string(hook.ReadOr(root+f.Path))
-		if f.Path == "/etc/environment" { // users of enroot define variables by appending to it
-			originalLines := slices.Collect(strings.Lines(original))
-			for line := range strings.Lines(current) {
-				if !slices.Contains(originalLines, line) {
-					f.Content += line
-				}
-			}
-		} else if current != original {
-			continue
-		}
-		mksquashfs.Env = append(mksquashfs.Env, fmt.Sprintf("FILE%d=%s", i, f.Content))
-		mksquashfs.Args = append(mksquashfs.Args, "-p", fmt.Sprintf(`%s f 644 0 0 printf %%s "$FILE%d"`, f.Path[1:], i))
-		replaced = append(replaced, f.Path[1:])
-	}
-	if replaced != nil {
-		mksquashfs.Args = slices.Concat(mksquashfs.Args, []string{"-wildcards", "-e"}, replaced)
-	}
-	return nil
 }
 
 // Close abandons a save in progress.

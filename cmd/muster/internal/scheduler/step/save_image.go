@@ -10,6 +10,7 @@ import (
 
 	"github.com/muster-hpc/muster/agent/control"
 	"github.com/muster-hpc/muster/agent/origin"
+	"github.com/muster-hpc/muster/cmd/muster/internal/container/save"
 	"github.com/muster-hpc/muster/cmd/muster/internal/scheduler/job"
 	"github.com/muster-hpc/muster/jobhooks"
 )
@@ -122,7 +123,7 @@ func (r *Hooks) stagedAt(ctx context.Context, j jobhooks.Job, tree string) (cont
 func (r *Hooks) awaitComplete(ctx context.Context, j jobhooks.Job) error {
 	var o jobhooks.Outcome
 	job.RetryOutage(ctx, func() bool {
-		o = r.stager.Stage(ctx, j, nil, saveTimeout, nil)
+		o = r.stager.Stage(ctx, j, nil, save.Timeout, nil)
 		return o.Code == jobhooks.CodeNoAgent || o.Code == control.CodeUnreachable || o.Code == jobhooks.CodeNoSpace
 	})
 	switch {

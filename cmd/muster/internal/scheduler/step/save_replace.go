@@ -1,9 +1,7 @@
 package step
 
 import (
-	"errors"
 	"fmt"
-	"io/fs"
 	"os"
 
 	"github.com/muster-hpc/muster/internal/hostpath"
@@ -36,9 +34,6 @@ func (v *saver) replaceableVersion(s *step) hostpath.Version {
 	return hostpath.Version{}
 }
 
-// failedSuffix is appended to the path of a container whose tasks have failed, if the path exists.
-const failedSuffix = ".failed"
-
 // moveIntoPlace gives a complete file the name target, and returns a warning if that replaces an unexpected file. The caller
 // must remove the name partial, which may remain.
 func (v *saver) moveIntoPlace(partial, target string) (warning string, _ error) {
@@ -48,11 +43,6 @@ func (v *saver) moveIntoPlace(partial, target string) (warning string, _ error) 
 		return "", nil
 	}
 	found, err := hostpath.VersionOf(target)
-	if v.hasFailed && !errors.Is(err, fs.ErrNotExist) {
-		warning = fmt.Sprintf("a task has failed or was cancelled, so this node's container does not replace %s; it is saved as %[1]s%s",
-			v.path, failedSuffix)
-		return warning, os.Rename(partial, target+failedSuffix)
-	}
 	if err == nil && !v.inContainer && found.OnThisNode() != v.replaceable.OnThisNode() {
 		warning = fmt.Sprintf("this container has replaced %s, which another node, step or job may have saved; only the last one is kept, "+
 			"so save from one node, and give each job its own path", v.path)

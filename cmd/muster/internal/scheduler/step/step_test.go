@@ -16,6 +16,7 @@ import (
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/runtime"
 	"github.com/muster-hpc/muster/cmd/internal/sharedfs"
+	"github.com/muster-hpc/muster/cmd/muster/internal/container/save"
 	"github.com/muster-hpc/muster/cmd/muster/internal/scheduler/hook/hooktest"
 	"github.com/muster-hpc/muster/cmd/muster/internal/scheduler/job"
 	"github.com/muster-hpc/muster/cmd/muster/internal/scheduler/prolog"
@@ -42,12 +43,15 @@ func TestStepGetsTheImagePathAsItIs(t *testing.T) {
 // saveContainer writes the container at root, whose image is at tree, to a squashfs file.
 func saveContainer(t *testing.T, tree, root, saved string) {
 	t.Helper()
-	cmd := exec.Command("mksquashfs", root, saved, "-comp", "gzip")
-	if err := addEnrootConfig(cmd, tree, root); err != nil {
+	config, configErr := job.ReadImageConfig(tree)
+	dir, err := os.Open(root)
+	if err := errors.Join(configErr, err); err != nil {
 		t.Fatal(err)
 	}
-	if out, err := cmd.CombinedOutput(); err != nil {
-		t.Fatalf("%v: %s", err, out)
+	defer dir.Close()
+	c, partial := save.Container{Root: dir, Image: tree, Config: config}, save.Partial(saved)
+	if err := errors.Join(c.Write(t.Context(), partial, saved), os.Rename(partial, saved)); err != nil {
+		t.Fatal(err)
 	}
 }
 

@@ -1,4 +1,4 @@
-package step
+package save
 
 import (
 	"fmt"
@@ -9,8 +9,6 @@ import (
 	"time"
 
 	"golang.org/x/sys/unix"
-
-	"github.com/muster-hpc/muster/cmd/muster/internal/scheduler/hook"
 )
 
 // pauseTimeout bounds the wait for processes to stop. One that is waiting for a file server or in vfork may not.
@@ -64,7 +62,7 @@ func runningIn(root uint64) (pids []int) {
 	entries, _ := os.ReadDir("/proc")
 	for _, e := range entries {
 		pid, err := strconv.Atoi(e.Name())
-		if err == nil && rootMount(pid) == root && !strings.Contains(string(hook.ReadOr("/proc/"+e.Name()+"/status")), "\nState:\tT") {
+		if err == nil && rootMount(pid) == root && !strings.Contains(contentOf("/proc/"+e.Name()+"/status"), "\nState:\tT") {
 			pids = append(pids, pid)
 		}
 	}
