@@ -188,6 +188,10 @@ func (s *stage) runCommand() error {
 	if s.limit != NoLimit && wantsNote {
 		fmt.Fprintln(os.Stderr, "muster: note:", s.limit)
 	}
+	kept, err := s.cloneRoot()
+	if err != nil {
+		return err
+	}
 	status, err := s.execute(p)
 	if err != nil {
 		return err
@@ -202,11 +206,11 @@ func (s *stage) runCommand() error {
 	}
 	if !reapChildren() {
 		s.software.release() // the caller may look at its directories once it has the status
-		return s.wire.send(message{Exited: &status})
+		return s.wire.send(message{Exited: &status}, kept...)
 	}
 	s.outlives.Store(true)
 	releaseCallerFiles()
-	_ = s.wire.send(message{Exited: &status, Remain: true})
+	_ = s.wire.send(message{Exited: &status, Remain: true}, kept...)
 	awaitOrphans()
 	removeScratch(m.file(0), m.Scratch)
 	return nil

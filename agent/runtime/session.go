@@ -43,6 +43,7 @@ type Options struct {
 	Terminal     bool   // give the command a terminal of its own, joined to the caller's
 	Context      string // SELinux context of the tree's files
 	PrivatePIDs  bool   // give the command a PID namespace; not for a rank
+	KeepRoot     bool   // for Session.FinalRoot
 
 	// Interactive says that standard input and output are terminals. It implies Terminal for a command that cannot share them.
 	Interactive bool
@@ -68,6 +69,7 @@ type Session struct {
 	options *Options
 	tty     *os.File                // the caller's controlling terminal, if the session runs a command
 	remain  bool                    // the command has left processes, for which the stage stays
+	kept    []*os.File              // see FinalRoot
 	signal  int                     // that killed the command
 	pid     int                     // of the stage
 	share   *share                  // of its user namespace, if other image servers may join it
@@ -207,7 +209,7 @@ func (s *Session) RunSpec(ctx context.Context, spec Spec, signals <-chan os.Sign
 	case m.Exited == nil:
 		return 0, errors.New("the container did not report the command's exit status")
 	}
-	s.signal, s.remain = m.Exited.Signal, m.Remain
+	s.signal, s.remain, s.kept = m.Exited.Signal, m.Remain, m.files
 	return m.Exited.Code, nil
 }
 
@@ -277,6 +279,7 @@ func (s *Session) Close() error {
 		return nil
 	}
 	s.share.Close()
+	closeFiles(s.kept)
 	_ = s.tty.Close()
 	_ = s.wire.Close()
 	if s.remain {

@@ -18,6 +18,7 @@ COMMAND gets your working directory, home directory, /tmp, /var/tmp, environment
 umask and exported shell options, and the node's devices and the site's bind mounts. The
 image's own variables, such as PATH, win. Its ENTRYPOINT, WORKDIR and USER are ignored.
 The image is read-only, so a write to a directory that is not mounted fails; add it with --bind.
+To keep what you install, give --save FILE, and use ./FILE as the image afterwards.
 
 APPTAINER_BIND, APPTAINERENV_NAME, APPTAINER_CLEANENV and APPTAINER_WRITABLE_TMPFS have their effect.
 muster refuses to start with others that would hide something or keep writes, such as

@@ -83,6 +83,7 @@ func (a *app) containerCommand(r *container.Request, minArgs int) *cobra.Command
 	fl.BoolVar(&r.NoRank, "no-rank", false, "run in isolation even under mpiexec, srun or flux run (not for MPI programs)")
 	fl.BoolVar(&r.PrivatePIDs, "pid", false, "give the command a private PID namespace")
 	fl.BoolVar(&r.Writable, "writable", false, "allow writes to the image, which are discarded at the end")
+	fl.StringVar(&r.Save, "save", "", "allow writes to the image, and save the result as this squashfs file")
 	fl.BoolVar(&r.ReadOnly, "read-only", false, "keep the image read-only, as it is by default")
 	fl.StringVarP(&r.TTY, "tty", "t", "auto", "allocate a second terminal: true, false, or auto (if the command cannot share yours)")
 	fl.Lookup("tty").NoOptDefVal = "true"
@@ -120,6 +121,10 @@ func (a *app) run(ctx context.Context, r container.Request, f imageFlags) error 
 	r.Open = func(ctx context.Context) (*lifecycle.Image, error) {
 		procs.Restore(procs.All)
 		f.barOnly = true
+		if r.Save != "" { // a saved file outlives any correction of an index, and needs every byte
+			f.verified = true
+			return a.openImage(ctx, nil, r.Image, f, r.Args)
+		}
 		return a.openImage(ctx, new(launch.Current()), r.Image, f, r.Args)
 	}
 	code, err := container.Run(ctx, r)

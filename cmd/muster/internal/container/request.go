@@ -40,6 +40,7 @@ type Request struct {
 	WritableSize  int64
 	ReadOnly      bool // the default; it only contradicts Writable
 	Writable      bool
+	Save          string // a file for the container; implies Writable
 	NoRank        bool
 	PrivatePIDs   bool
 	UseEntry      bool
@@ -69,9 +70,10 @@ type plan struct {
 }
 
 func newPlan(r Request, environ []string) (p plan, err error) {
+	r.Writable = r.Writable || r.Save != ""
 	switch {
 	case r.Writable && r.ReadOnly:
-		return p, input.Errorf("--writable contradicts --read-only")
+		return p, input.Errorf("--read-only contradicts --writable and --save")
 	case r.Workdir != "" && !path.IsAbs(r.Workdir):
 		return p, input.Errorf("--workdir %q is not absolute", r.Workdir)
 	case !slices.Contains([]string{"", "docker", "apptainer"}, r.Dialect):
@@ -99,13 +101,13 @@ func newPlan(r Request, environ []string) (p plan, err error) {
 	if p.run.Terminal, err = wantsTerminal(r.TTY); err != nil {
 		return p, err
 	}
-	if err := cmp.Or(p.addLauncher(environ), p.addSite(environ), p.addBinds()); err != nil {
+	if err := cmp.Or(p.addLauncher(environ), p.addSite(environ), p.addBinds(), p.checkSave()); err != nil {
 		return p, err
 	}
 	isRootsOwn := p.run.Root && !p.rank
 	p.options = runtime.Options{
 		Binds: p.run.Mounts(), WritableSize: r.WritableSize, Context: r.SELinux,
-		Terminal: r.TTY == "true", Interactive: p.run.Terminal, PrivatePIDs: r.PrivatePIDs || isRootsOwn,
+		Terminal: r.TTY == "true", Interactive: p.run.Terminal, PrivatePIDs: r.PrivatePIDs || isRootsOwn, KeepRoot: r.Save != "",
 	}
 	return p, nil
 }

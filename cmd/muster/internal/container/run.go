@@ -11,6 +11,8 @@ import (
 	"errors"
 	"fmt"
 	"os"
+	"os/signal"
+	"syscall"
 	"time"
 
 	"github.com/muster-hpc/muster/agent/image"
@@ -60,10 +62,18 @@ func Run(ctx context.Context, r Request) (int, error) {
 
 	signals := make(chan os.Signal, 16)
 	runtime.Notify(signals)
+	terminated := make(chan os.Signal, 1)
+	signal.Notify(terminated, syscall.SIGTERM)
 	code := 0
 	spec, err := p.spec(c.config)
 	if err == nil {
 		code, err = c.session.RunSpec(ctx, spec, signals, func() { r.HandOver(signals) })
+	}
+	if err == nil && p.Save != "" {
+		err = p.save(c, code, len(terminated) > 0)
+		if err != nil {
+			err = fmt.Errorf("the container was not saved as %s: %w", p.Save, err)
+		}
 	}
 	info, closeErr := c.close()
 	err = cmp.Or(closeErr, err) // a failed server explains the rest

@@ -1,0 +1,45 @@
+package e2e
+
+import (
+	"strings"
+	"testing"
+)
+
+func TestSave(t *testing.T) {
+	t.Parallel()
+	h := newJobHost(t, "save")
+	const show = `show() { $MUSTER run --entrypoint= ./$1 sh -c 'echo $(cat /added /app/params) $MODE $PWD'; }; cd $(mktemp -d -p .)
+	`
+	for name, c := range map[string]struct{ script, want string }{
+		"from a registry, a SIF and itself": {`
+			for image in $IMAGE ~/app.sif; do $MUSTER exec --save env.sqsh $image sh -c 'echo one >/added'; $MUSTER exec ./env.sqsh cat /added; done
+			$MUSTER run --save env.sqsh --entrypoint= $IMAGE sh -c 'echo two >/added'
+			$MUSTER exec --save env.sqsh ./env.sqsh sh -c 'echo three >>/added'; show env.sqsh; ls -A`,
+			"one\none\ntwo three image image /app\nenv.sqsh"},
+		"as root of a user namespace": {`
+			(umask 027; $MUSTER exec --user 0 --save env.sqsh $IMAGE sh -c 'id -u >/added'); show env.sqsh; stat -c %a env.sqsh`,
+			"0 image image /app\n640"},
+		"a failed command keeps the file": {`
+			$MUSTER exec --save env.sqsh $IMAGE sh -c 'echo good >/added'
+			$MUSTER exec --save env.sqsh $IMAGE sh -c 'echo half >/added; exit 3' 2>said || echo $?
+			grep -c env.sqsh.failed said; show env.sqsh; show env.sqsh.failed`,
+			"3\n1\ngood image image /app\nhalf image image /app"},
+		"a cancelled command is saved": {`
+			mkfifo ready; $MUSTER exec --save env.sqsh $IMAGE sh -c 'echo cancelled >/added; echo >ready; while :; do :; done' 2>said &
+			cat ready >/dev/null; kill $!; wait $! || echo $?; grep -c 'is saved as' said; show env.sqsh`,
+			"143\n1\ncancelled image image /app"},
+		"a background process goes on": {`
+			mkfifo go done; $MUSTER exec --save env.sqsh $IMAGE sh -c 'echo early >/added; (cat go; echo late >done) >/dev/null 2>&1 &'
+			show env.sqsh; echo >go; cat done`,
+			"early image image /app\nlate"},
+		"an impossible path is refused first": {`
+			$MUSTER exec --save missing/env.sqsh $IMAGE sh -c 'echo ran' 2>/dev/null || echo $?`, "125"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			r := h.program("bash", "-ec", "cd; "+show+c.script)
+			if r.code != 0 || strings.TrimSpace(r.stdout) != c.want {
+				t.Errorf("%+v, want %q", r, c.want)
+			}
+		})
+	}
+}
