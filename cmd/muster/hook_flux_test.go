@@ -211,6 +211,17 @@ func TestFluxStep(t *testing.T) {
 	if got, want := step(broker), "env MUSTER_JOB=flux-f8\nenv MUSTER_IMAGE=a/b:1\nenv MUSTER_BIND=/x\nenv MUSTER_READY=\nhost an instance\n"; got != want {
 		t.Errorf("flux batch: %q, want %q", got, want)
 	}
+	for _, c := range []struct{ script, options, want string }{
+		{"python3 a.py", "", "fail the job has an image"},
+		{"flux run python3 a.py", "", "host an instance"},
+		{"python3 a.py", `,"host-script":1`, "host an instance"},
+	} {
+		batch := fmt.Sprintf(`{"tasks":[{"command":["flux","broker"]}],"attributes":{"system":{"files":{"script":{"data":%q}},`+
+			`"muster":{"image":"127.0.0.1:1/b:1"%s}}}}`, c.script, c.options)
+		if got := step(batch); !strings.Contains(got, c.want) {
+			t.Errorf("%+v: %q", c, got)
+		}
+	}
 	if got := step(`{"attributes":{"system":{"muster":{"image":"none"}}}}`, "MUSTER_JOB=flux-f9", "MUSTER_IMAGE=a"); got != "host no image\n" {
 		t.Errorf("on the host within: %q", got)
 	}

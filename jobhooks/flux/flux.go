@@ -42,7 +42,12 @@ type Spec struct {
 			Cwd         string                     `json:"cwd"`
 			Environment map[string]json.RawMessage `json:"environment"`
 			Muster      json.RawMessage            `json:"muster"`
-			Shell       struct {
+			Files       struct {
+				Script struct {
+					Data any `json:"data"`
+				} `json:"script"`
+			} `json:"files"`
+			Shell struct {
 				Options struct {
 					Muster json.RawMessage `json:"muster"`
 				} `json:"options"`
@@ -81,6 +86,12 @@ func (s *Spec) Instance() bool {
 	}
 	c := s.Tasks[0].Command
 	return path.Base(c[0]) == "flux" && (c[1] == "broker" || c[1] == "start")
+}
+
+// Script returns the script of a flux batch. Other jobs have none.
+func (s *Spec) Script() (script string, ok bool) {
+	script, ok = s.Attributes.System.Files.Script.Data.(string)
+	return script, ok && s.Instance()
 }
 
 // Resources are what hooks read of an R: the job's ranks and their hosts, in the same order.

@@ -26,6 +26,7 @@
 #include <slurm/spank.h>
 
 #include "client.h"
+#include "script.h"
 #include "srun.h"
 #include "status.h"
 #include "task.h"
@@ -82,6 +83,15 @@ static void task_setenv(const char *name, const char *value)
 static int is_script(void)
 {
 	return step_id >= SLURM_MAX_NORMAL_STEP_ID;
+}
+
+// script_path returns the node's copy of the batch script.
+static const char *script_path(void)
+{
+	char **argv;
+	int argc;
+
+	return spank_get_item(spank, S_JOB_ARGV, &argc, &argv) == ESPANK_SUCCESS && argc > 0 ? argv[0] : "";
 }
 
 static ino_t mount_namespace(void)
@@ -337,6 +347,8 @@ int slurm_spank_task_init(spank_t sp, int ac, char **av)
 		_exit(1);
 	}
 	failure = *step_options || step_id == SLURM_EXTERN_CONT ? NULL : request_failure(jobs, job_id);
+	if (!failure && !wanted && step_id == SLURM_BATCH_SCRIPT)
+		failure = script_refusal(job_options, script_path());
 	if (failure) {
 		dprintf(2, "%s\n", failure);
 		_exit(1);

@@ -87,7 +87,7 @@ func (b batchCommands) submitJob(c *cell, src *source, settings string) allocati
 	c.writeFile(path, fmt.Sprintf("#!/bin/sh\n%s\nexec /bin/sh <%s.in >%[2]s.out 2>&1\n", settings, path))
 	options := ""
 	if c.route.jobOptions != nil {
-		options = c.route.jobOptions(src)
+		options = c.route.jobOptions(src) + " --image-host-script" // the script reads its steps from a pipe
 	}
 	j.jobID = c.mustRun(c.site.login, fmt.Sprintf(b.submit, len(c.hosts), hostList(c.hosts), options, path))
 	return j

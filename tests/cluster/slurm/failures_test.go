@@ -218,7 +218,7 @@ func (c *cluster) prologCredentials() {
 	// The agents run the prologs of all users.
 	r, ref = c.ownImage("no-helper")
 	r.Inject(registry.Match{Kind: registry.Manifest}, 1, registry.Delay(3*time.Second))
-	id, out := c.submit(fmt.Sprintf("-N%d --image=%s", goodNodes, ref), "true")
+	id, out := c.submit(fmt.Sprintf("-N%d --image-host-script --image=%s", goodNodes, ref), "true")
 	c.finished(id, out)
 	text, err = c.Muster(c.Ctl, "report", id)
 	if err != nil || strings.Contains(text, "credential helper") {

@@ -63,7 +63,7 @@ func TestSetupAndReports(t *testing.T) {
 	expect(a.sh(fmt.Sprintf(since, ada.ID), login), "3 stages on")
 	expect(a.sh(fmt.Sprintf(since, bob.ID), login), "\n0 stages on")
 
-	het, out := a.batch("#SBATCH -w h1 "+image, "#SBATCH hetjob", "#SBATCH -w h2 "+image, "true")
+	het, out := a.batch("#SBATCH -w h1 --image-host-script "+image, "#SBATCH hetjob", "#SBATCH -w h2 --image-host-script "+image, "true")
 	a.finished(het, out)
 	expect(report(login, ada.ID, het+"+0"), "1 reported")
 	expect(report(login, ada.ID, het+"+1"), "1 reported")

@@ -19,7 +19,7 @@ func (c *cluster) reports(ref string) {
 	const within, jobs = 50 * time.Millisecond, 8
 	off := map[string]time.Duration{} // the least so far, by host and event
 	for range jobs {
-		id, out := c.batch("#SBATCH -N4 --image="+ref, "true")
+		id, out := c.batch("#SBATCH -N4 --image-host-script --image="+ref, "true")
 		c.finished(id, out)
 		text, err := c.Muster(c.Nodes[1], "report", "--json", "slurm-"+id)
 		c.must(err)

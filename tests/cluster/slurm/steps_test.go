@@ -55,12 +55,22 @@ func TestSteps(t *testing.T) {
 
 		c.run("scenarios", c.scenarios)
 
+		c.run("a script that starts no step", func() {
+			id, out := c.batch("#SBATCH --image="+ref, "echo ran # without srun")
+			c.until(id, "JobState=FAILED")
+			if b, _ := os.ReadFile(out); !strings.Contains(string(b), "try: put srun") || strings.Contains(string(b), "ran\n") {
+				c.t.Errorf("the job's output is %q", b)
+			}
+			c.same(c.script("#SBATCH --image-host-script --image="+ref, "echo ran"), "ran")
+			c.same(c.script("#SBATCH --image=none", "echo ran"), "ran")
+		})
+
 		c.run("a job submits others", func() {
-			ids := c.script("#SBATCH -N1 --image="+ref+" --image-save=env.sqsh --image-env=X",
+			ids := c.script("#SBATCH -N1 --image="+ref+" --image-save=env.sqsh --image-env=X --image-host-script",
 				`sbatch --parsable -N1 --export=NONE --wrap 'echo "$SLURM_SPANK_MUSTER_OPTIONS" >inherited'`,
 				"sbatch --parsable -N1 --comment=image=other:1 --wrap true")
 			c.until(ids[0], "JobState=COMPLETED")
-			c.same(c.ok("cat", "inherited"), "image="+ref+"&image-env=X&")
+			c.same(c.ok("cat", "inherited"), "image="+ref+"&image-env=X&image-host-script=&")
 			c.until(ids[1], "JobState=PENDING", " Priority=0 ", "has inherited")
 			c.ok("scancel", ids[1])
 		})
@@ -91,7 +101,7 @@ func TestSteps(t *testing.T) {
 		c.run("only the failed task of an array is requeued", func() {
 			c.Nodes[1].Kill()
 			defer c.start(c.Nodes[1])
-			id, _ := c.batch("#SBATCH --exclusive -a 1-2 --image="+ref, "sleep 600")
+			id, _ := c.batch("#SBATCH --exclusive -a 1-2 --image-host-script --image="+ref, "sleep 600")
 			defer c.cancel(id)
 			c.until(id+"_2", "JobState=PENDING", "Restarts=1", "AdminComment=muster:")
 			if healthy := c.until(id+"_1", "JobState=RUNNING", "Restarts=0"); strings.Contains(healthy, "AdminComment") {
@@ -127,7 +137,7 @@ func TestSiteSettings(t *testing.T) {
 		})
 
 		c.run("SlurmUser announces jobs", func() {
-			id, _ := c.batch("#SBATCH --image="+ref, "sleep 600")
+			id, _ := c.batch("#SBATCH --image-host-script --image="+ref, "sleep 600")
 			announced := func() bool {
 				_, err := os.Stat(filepath.Join(c.Ctl.Dir, "jobs", "slurm-"+id+".coming"))
 				return err == nil
@@ -165,7 +175,7 @@ func TestNamespaces(t *testing.T) {
 		c.run("PrologTimeout", func() {
 			stalled := c.shell("stalled")
 			c.must(c.OriginCut())
-			c.same(c.script("#SBATCH --image="+stalled, "echo started"), "started")
+			c.same(c.script("#SBATCH --image-host-script --image="+stalled, "echo started"), "started")
 		})
 		return
 	}

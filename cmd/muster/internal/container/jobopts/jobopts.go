@@ -34,6 +34,8 @@ type Options struct {
 	Entrypoint, EntrypointLog bool
 	PyTorch                   *bool // nil: only if Pyxis is set and the image defines PYTORCH_VERSION
 
+	HostScript bool // see AllowsScript
+
 	// Pyxis is set if the container was selected in pyxis's spelling, and so follows pyxis's conventions.
 	Pyxis bool
 

@@ -88,6 +88,10 @@ var table = []option{
 		set: boolean(func(o *Options, v bool) { o.PyTorch = &v }),
 	},
 	{
+		key: "host-script", help: "run the batch script although it names no srun and no container",
+		set: boolean(func(o *Options, v bool) { o.HostScript = v }),
+	},
+	{
 		pyxis: "container-unshare", arg: "NS,...", help: "not supported",
 		set: func(*Options, Setting) error {
 			return errors.New("not supported: containers share the node's network, IPC and UTS namespaces")

@@ -65,7 +65,7 @@ func (r *Hooks) FluxStep(ctx context.Context) error {
 	case err != nil && !onHost:
 		return r.enterStep(ctx, s, err)
 	case isInstance:
-		return r.passToInstance(ctx, s, settings)
+		return r.passToInstance(ctx, s, &shell.Spec, settings)
 	}
 	s.record = jobRecord(r.records.Path(s.Stage()))
 	// Without a record, no prolog has run on this node and no epilog will run, so the step must release its own images.

@@ -62,9 +62,13 @@ func instanceSettings(getenv func(string) string) ([]jobopts.Setting, error) {
 
 // passToInstance puts a job's options into the environment of its brokers. Image files and directories get absolute paths,
 // because the script may change its working directory.
-func (r *Hooks) passToInstance(ctx context.Context, s step, settings []jobopts.Setting) error {
+func (r *Hooks) passToInstance(ctx context.Context, s step, spec *flux.Spec, settings []jobopts.Setting) error {
 	if s.Image == "" {
 		return r.enterStep(ctx, s, errors.New("the options of 'flux batch' and 'flux alloc' need muster.image"))
+	}
+	if script, isBatch := spec.Script(); isBatch && !s.Options.AllowsScript(script) {
+		return r.enterStep(ctx, s, errors.New("the job has an image, but its script starts no job and no container, so it would run on "+
+			"the host; put 'flux run' before the program, or add -o muster.host-script if the script is meant to run on the host"))
 	}
 	if s.Options.Save != "" && s.Speaks() {
 		r.plugin.say("muster.save applies to each job in this instance that has no muster.image of its own; " +
