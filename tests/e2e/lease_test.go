@@ -49,3 +49,16 @@ func TestMountBesideAgent(t *testing.T) {
 		t.Error("the file was cached before the agent was killed")
 	}
 }
+
+// A build that is only indexed stays out of the agent's cache, so that the first job fetches only its changed files.
+func TestIndexPushBesideAgent(t *testing.T) {
+	admin := newHost(t, 0)
+	admin.must("agent", "init", admin.dir+"/keys", "--hosts", "n4")
+	node := startMonitored(t, admin.dir+"/keys", 4)
+	user := newHost(t, somebody)
+	user.env = append(user.env, "MUSTER_AGENT_SOCKET="+node.dir+"/sock")
+	user.must("index", "push", made(t, "indexed-beside-agent", settingsImage()))
+	if cached := node.must("cache", "list").stdout; strings.Contains(cached, "indexed-beside-agent") {
+		t.Errorf("the agent has cached the image: %s", cached)
+	}
+}

@@ -101,19 +101,18 @@ func (p Opener) ResolveThroughAgent(ctx context.Context, name string) (none orig
 }
 
 // openWhole opens an image for a command that converts or indexes it. Such a command verifies the layers by itself, so it first copies
-// them from the node's agent into the user's cache.
+// them from the node's agent into the user's cache. The agent downloads nothing for an index that is to be attached: no job needs that
+// build yet, and its whole layers would take the place of the few changed files that the first job fetches.
 // done ends the time that reports count for a pull.
 func (p Opener) openWhole(ctx context.Context, name string, ref origin.Reference, o image.Options) (_ *image.Image, done func(), _ error) {
 	s := start{Opener: p, launch: launch.Current(), name: name, ref: ref, options: o}
 	s.launch.Waited = p.Waited
 	began := time.Now()
 	var agentErr error
-	var needsLayers bool
 	var copied ztoc.Digest
 	var leave func()
 	if !ref.IsLocal() && p.UsesAgent() && !origin.HasOwnMirror(ref) && !p.hasCurrentVersion(ctx, ref, o) {
-		needsLayers = o.Verified || !p.StartsLazily(ctx, name, o.Platform)
-		copied, leave, agentErr = s.copyFromAgent(ctx, !needsLayers)
+		copied, leave, agentErr = s.copyFromAgent(ctx, !o.Verified)
 		if copied != "" {
 			p.learn(p.tagOf(o.Store, ref, o.Platform), copied, began)
 		}
@@ -156,7 +155,7 @@ func (p Opener) openWhole(ctx context.Context, name string, ref origin.Reference
 		return nil, nil, err
 	}
 	sentence := s.repeatedPull(img)
-	if agentErr != nil && needsLayers && img.Fetched().OriginBytes > 0 {
+	if agentErr != nil && o.Verified && img.Fetched().OriginBytes > 0 {
 		sentence = agentFailed(name, agentErr)
 	}
 	s.tell(sentence)
