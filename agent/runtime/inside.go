@@ -9,7 +9,6 @@ import (
 	"path/filepath"
 	"runtime"
 	"strings"
-	"sync/atomic"
 	"syscall"
 
 	"golang.org/x/sys/unix"
@@ -92,7 +91,7 @@ type stage struct {
 
 	streams  streamAccess
 	relay    relay
-	outlives atomic.Bool // the command has exited, so the front may too
+	released chan struct{} // closed when the front is done with the container, and leaves it to the remaining processes
 
 	// See hiddenSoftware. A job step has none of these.
 	jobDirs  []string
@@ -171,6 +170,7 @@ func (s *stage) runCommand() error {
 	}
 	// From here on files of the image are read, and they may never come. followFront replaces the death signal.
 	_ = unix.Prctl(unix.PR_SET_PDEATHSIG, 0, 0, 0, 0)
+	s.released = make(chan struct{})
 	go s.followFront()
 	s.spec, s.jobDirs, s.command = m.Spec.Root, m.JobDirs, m.Spec.Command
 	if s.spec.RemapRoot {
@@ -208,9 +208,9 @@ func (s *stage) runCommand() error {
 		s.software.release() // the caller may look at its directories once it has the status
 		return s.wire.send(message{Exited: &status}, kept...)
 	}
-	s.outlives.Store(true)
 	releaseCallerFiles()
 	_ = s.wire.send(message{Exited: &status, Remain: true}, kept...)
+	<-s.released
 	awaitOrphans()
 	removeScratch(m.file(0), m.Scratch)
 	return nil
@@ -240,17 +240,18 @@ func (s *stage) execute(p process) (exited, error) {
 	return s.reap(pid, p)
 }
 
-// followFront passes on the front's signals. If the front gives up or is killed before the command has exited, the container ends.
+// followFront passes on the front's signals. If the front gives up or is killed, the container ends.
 func (s *stage) followFront() {
 	for {
 		m, err := s.wire.receive()
 		switch {
-		case err == nil:
-			s.relay.forward(unix.Signal(m.Signal))
-		case s.outlives.Load():
+		case err != nil:
+			s.exit(1)
+		case m.Remain:
+			close(s.released)
 			return
 		default:
-			s.exit(1)
+			s.relay.forward(unix.Signal(m.Signal))
 		}
 	}
 }

@@ -281,10 +281,12 @@ func (s *Session) Close() error {
 	s.share.Close()
 	closeFiles(s.kept)
 	_ = s.tty.Close()
-	_ = s.wire.Close()
 	if s.remain {
+		_ = s.wire.send(message{Remain: true}) // the stage may have been killed, or Close called before
+		_ = s.wire.Close()
 		return nil
 	}
+	_ = s.wire.Close()
 	select {
 	case <-s.done:
 		s.scratch.Swap(nil).Close()

@@ -34,7 +34,7 @@ type message struct {
 	Started *started // carries the master of a second terminal, if any
 	Stopped bool     // a command in a session of its own has stopped
 	Exited  *exited
-	Remain  bool // with Exited, and to an image server: the command has left processes
+	Remain  bool // with Exited, and then to the stage and an image server: the command has left processes
 	Failed  *failure
 
 	Follow int // to an image server: the lease lasts as long as this process

@@ -14,6 +14,18 @@
 
 #include "fds.h"
 
+static volatile sig_atomic_t save_announced;
+
+// save_announce handles SIGTERM while the container is being saved. SIGKILL follows it, after which nothing can be printed.
+static inline void save_announce(int sig)
+{
+	static const char line[] = "muster: saving the container; it was not saved unless a later line says so\n";
+
+	(void)sig;
+	if (!save_announced)
+		save_announced = write(2, line, sizeof line - 1) > 0;
+}
+
 // save_request sends muster the container's root without the mounts on it, dir unless that is NULL, and whether the task has failed. It waits for the
 // answer: an error, or "ok", which may be followed by a NUL and a warning.
 static inline int save_request(const char *name, const char *dir, int task_failed)
@@ -30,6 +42,8 @@ static inline int save_request(const char *name, const char *dir, int task_faile
 	if (!strcmp(answer, "ok")) {
 		if (answer[sizeof "ok"])
 			dprintf(2, "muster: %s\n", answer + sizeof "ok");
+		if (save_announced && !task_failed)
+			dprintf(2, "muster: the container is saved\n");
 		return 0;
 	}
 	dprintf(2, "muster: the container was not saved: %s\n", *answer ? answer : "muster was killed");
@@ -111,8 +125,11 @@ static inline void save_supervise(const char *name, const char *dir, int relay)
 	if (guard > 0 && !kill(guard, SIGKILL))
 		waitpid(guard, NULL, 0);
 	cancelled |= WIFSIGNALED(status) && WTERMSIG(status) == SIGTERM;
-	if (cancelled) // SIGKILL follows, after which nothing can be printed
-		dprintf(2, "muster: saving the container; it was not saved unless a later line says so\n");
+	if (cancelled)
+		save_announce(SIGTERM);
+	sigaction(SIGTERM, &(struct sigaction){ .sa_handler = save_announce, .sa_flags = SA_RESTART }, NULL);
+	sigdelset(&all, SIGTERM);
+	sigprocmask(SIG_SETMASK, &all, NULL);
 	failed = save_request(name, dir, status != 0 || cancelled);
 	if (WIFSIGNALED(status)) {
 		prctl(PR_SET_DUMPABLE, 0, 0, 0, 0); // keep the task's own core file

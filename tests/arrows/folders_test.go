@@ -36,7 +36,7 @@ var folders = map[string][]string{
 	"agent/origin/internal":  {"credentials registriesconf", "conffile"},
 	"agent/runtime/internal": {"cuda ldcache"},
 
-	"cmd/muster/internal":            {"kubernetes tools wrapper", "analyze", "admin", "scheduler", "open", "config", "container", "account launch lifecycle procs userindex", "cli"},
+	"cmd/muster/internal":            {"kubernetes tools wrapper", "analyze", "admin", "scheduler", "open", "config", "container", "account launch lifecycle procs scratch userindex", "cli"},
 	"cmd/muster/internal/tools":      {"cache demo sociv2 ztocfile"},
 	"cmd/muster/internal/kubernetes": {"node", "host issuer", "api"},
 	"cmd/muster/internal/analyze":    {"study", "plan preflight reports similarity", "estimate", "jobspec synthetic topology"},

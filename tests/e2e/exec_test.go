@@ -13,7 +13,7 @@ var jobRoutes = []string{"exec $IMAGE", "exec app.sif", "run --entry --entrypoin
 
 // newJobHost returns a user with an image whose entrypoint, working directory and home directory would each mislead a job.
 func newJobHost(t *testing.T, name string) *host {
-	entries, err := images.Programs("/bin/sh", "/bin/bash", "/bin/cat", "/bin/id", "/bin/mkdir", "/bin/ls")
+	entries, err := images.Programs("/bin/sh", "/bin/bash", "/bin/cat", "/bin/id", "/bin/mkdir", "/bin/ls", "/bin/truncate")
 	if err != nil {
 		t.Fatal(err)
 	}

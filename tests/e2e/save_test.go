@@ -11,27 +11,44 @@ func TestSave(t *testing.T) {
 	const show = `show() { $MUSTER run --entrypoint= ./$1 sh -c 'echo $(cat /added /app/params) $MODE $PWD'; }; cd $(mktemp -d -p .)
 	`
 	for name, c := range map[string]struct{ script, want string }{
-		"from a registry, a SIF and itself": {`
+		"from a registry, a SIF and itself": {
+			`
 			for image in $IMAGE ~/app.sif; do $MUSTER exec --save env.sqsh $image sh -c 'echo one >/added'; $MUSTER exec ./env.sqsh cat /added; done
 			$MUSTER run --save env.sqsh --entrypoint= $IMAGE sh -c 'echo two >/added'
 			$MUSTER exec --save env.sqsh ./env.sqsh sh -c 'echo three >>/added'; show env.sqsh; ls -A`,
-			"one\none\ntwo three image image /app\nenv.sqsh"},
-		"as root of a user namespace": {`
+			"one\none\ntwo three image image /app\nenv.sqsh",
+		},
+		"as root of a user namespace": {
+			`
 			(umask 027; $MUSTER exec --user 0 --save env.sqsh $IMAGE sh -c 'id -u >/added'); show env.sqsh; stat -c %a env.sqsh`,
-			"0 image image /app\n640"},
-		"a failed command keeps the file": {`
+			"0 image image /app\n640",
+		},
+		"a failed command keeps the file": {
+			`
 			$MUSTER exec --save env.sqsh $IMAGE sh -c 'echo good >/added'
 			$MUSTER exec --save env.sqsh $IMAGE sh -c 'echo half >/added; exit 3' 2>said || echo $?
 			grep -c env.sqsh.failed said; show env.sqsh; show env.sqsh.failed`,
-			"3\n1\ngood image image /app\nhalf image image /app"},
-		"a cancelled command is saved": {`
+			"3\n1\ngood image image /app\nhalf image image /app",
+		},
+		"a cancelled command is saved": {
+			`
 			mkfifo ready; $MUSTER exec --save env.sqsh $IMAGE sh -c 'echo cancelled >/added; echo >ready; while :; do :; done' 2>said &
 			cat ready >/dev/null; kill $!; wait $! || echo $?; grep -c 'is saved as' said; show env.sqsh`,
-			"143\n1\ncancelled image image /app"},
-		"a background process goes on": {`
+			"143\n1\ncancelled image image /app",
+		},
+		"a background process goes on": {
+			`
 			mkfifo go done; $MUSTER exec --save env.sqsh $IMAGE sh -c 'echo early >/added; (cat go; echo late >done) >/dev/null 2>&1 &'
 			show env.sqsh; echo >go; cat done`,
-			"early image image /app\nlate"},
+			"early image image /app\nlate",
+		},
+		"a killed save leaves nothing to the next": {
+			`
+			$MUSTER exec --save env.sqsh $IMAGE sh -c 'truncate -s 100G /slow; (while :; do :; done) &' 2>said &
+			until ls .muster-save-*/partial >/dev/null 2>&1; do kill -0 $!; sleep 0.05; done
+			kill $!; until grep -q 'not saved unless' said; do kill -0 $!; sleep 0.05; done; kill -9 $!; wait $! || echo $?
+			$MUSTER exec --save env.sqsh $IMAGE sh -c :; ls -A`,
+			"137\nenv.sqsh\nsaid"},
 		"an impossible path is refused first": {`
 			$MUSTER exec --save missing/env.sqsh $IMAGE sh -c 'echo ran' 2>/dev/null || echo $?`, "125"},
 	} {

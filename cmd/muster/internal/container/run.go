@@ -70,7 +70,7 @@ func Run(ctx context.Context, r Request) (int, error) {
 		code, err = c.session.RunSpec(ctx, spec, signals, func() { r.HandOver(signals) })
 	}
 	if err == nil && p.Save != "" {
-		err = p.save(c, code, len(terminated) > 0)
+		err = p.save(c, code, terminated)
 		if err != nil {
 			err = fmt.Errorf("the container was not saved as %s: %w", p.Save, err)
 		}

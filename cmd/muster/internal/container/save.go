@@ -1,13 +1,17 @@
 package container
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"io/fs"
 	"os"
+	"os/signal"
+	"path/filepath"
 
 	"github.com/muster-hpc/muster/cmd/muster/internal/cli/input"
 	"github.com/muster-hpc/muster/cmd/muster/internal/container/save"
+	"github.com/muster-hpc/muster/cmd/muster/internal/scratch"
 	"github.com/muster-hpc/muster/internal/hostpath"
 )
 
@@ -32,27 +36,43 @@ func (p *plan) checkSave() (err error) {
 	return nil
 }
 
-// save writes a container whose command has exited. Signals do not interrupt it, because the command's work would be lost.
-func (p *plan) save(c container, code int, isCancelled bool) error {
-	if isCancelled { // SIGKILL may follow, after which nothing can be printed
-		fmt.Fprintln(os.Stderr, "muster: saving the container; it was not saved unless a later line says so")
-	}
+// save writes a container whose command has exited. terminated receives SIGTERM, which does not interrupt it: a scheduler sends that
+// at a job's time limit, and the command's work would be lost.
+func (p *plan) save(c container, code int, terminated <-chan os.Signal) error {
+	hasFailed := code != 0 || len(terminated) > 0
 	ctx, cancel := context.WithTimeout(context.Background(), save.Timeout)
 	defer cancel()
-	final, partial := c.session.FinalRoot(), save.Partial(p.Save)
-	defer os.Remove(partial)
-	err := save.Container{
-		Root: final.Root, Image: fmt.Sprintf("/proc/self/fd/%d", final.Image.Fd()), Config: c.config,
-		Umask: fs.FileMode(p.run.Umask), Holder: final.Holder,
-	}.Write(ctx, partial, p.Save)
+	ctx, stop := signal.NotifyContext(ctx, os.Interrupt)
+	defer stop()
+	dir, err := scratch.New(filepath.Dir(p.Save), ".muster-save")
 	if err != nil {
 		return err
 	}
-	if code == 0 && !isCancelled {
-		return os.Rename(partial, p.Save)
+	defer dir.Remove()
+	final, partial := c.session.FinalRoot(), dir.Name()+"/partial"
+	written := make(chan error)
+	go func() {
+		written <- save.Container{
+			Root: final.Root, Image: fmt.Sprintf("/proc/self/fd/%d", final.Image.Fd()), Config: c.config,
+			Umask: fs.FileMode(p.run.Umask), Holder: final.Holder,
+		}.Write(ctx, partial, p.Save)
+	}()
+	var notice string
+	select {
+	case err = <-written:
+	case <-terminated: // SIGKILL may follow, after which nothing can be printed
+		fmt.Fprintln(os.Stderr, "muster: saving the container; it was not saved unless a later line says so")
+		notice, err = "the container is saved as "+p.Save, <-written
 	}
-	notice, err := save.KeepFailed(partial, p.Save, p.Save)
-	if err == nil {
+	switch {
+	case err != nil:
+		return cmp.Or(context.Cause(ctx), err)
+	case hasFailed:
+		notice, err = save.KeepFailed(partial, p.Save, p.Save)
+	default:
+		err = os.Rename(partial, p.Save)
+	}
+	if err == nil && notice != "" {
 		fmt.Fprintln(os.Stderr, "muster:", notice)
 	}
 	return err

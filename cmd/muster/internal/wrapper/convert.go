@@ -27,6 +27,7 @@ import (
 	"github.com/muster-hpc/muster/cmd/muster/internal/container/apptainer"
 	"github.com/muster-hpc/muster/cmd/muster/internal/launch"
 	"github.com/muster-hpc/muster/cmd/muster/internal/open"
+	"github.com/muster-hpc/muster/cmd/muster/internal/scratch"
 	"github.com/muster-hpc/muster/internal/credhelper"
 	"github.com/muster-hpc/muster/internal/sitepolicy"
 	"github.com/muster-hpc/muster/lazyfs/tree"
@@ -143,21 +144,21 @@ func draftOf(lock *apptainer.Lock) string { return filepath.Join(lock.Dir, "imag
 // convert writes a SIF to an empty file. It keeps the layers where the real program would unpack them, which takes more
 // room.
 func (c *call) convert(ctx context.Context, s source, file string) error {
-	scratch, err := newScratch(c.value("tmpdir"), conversionPrefix)
+	dir, err := scratch.New(c.value("tmpdir"), conversionPrefix)
 	if err != nil {
-		scratch, err = newScratch(filepath.Dir(file), "."+conversionPrefix)
+		dir, err = scratch.New(filepath.Dir(file), "."+conversionPrefix)
 	}
 	if err != nil {
 		return err
 	}
-	defer scratch.remove()
+	defer dir.Remove()
 	rememberCache(s.Entry.Cache)
 	c.announce("converting")
 	var notes io.Writer
 	if isVerbose() || c.showsProgress() {
 		notes = os.Stderr
 	}
-	v := conversion{Source: s, Output: file, Scratch: scratch.path(), Warns: !c.isSet("silent"), Waited: c.takeWaited()}
+	v := conversion{Source: s, Output: file, Scratch: dir.Name(), Warns: !c.isSet("silent"), Waited: c.takeWaited()}
 	err = v.run(ctx, notes)
 	if errors.As(err, new(toldFailure)) && !sitepolicy.IsRefusal(err) {
 		return cmp.Or(showSeedsError(err), err)

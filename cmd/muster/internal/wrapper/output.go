@@ -14,6 +14,7 @@ import (
 
 	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/cmd/muster/internal/container/apptainer"
+	"github.com/muster-hpc/muster/cmd/muster/internal/scratch"
 	"github.com/muster-hpc/muster/internal/hostpath"
 )
 
@@ -24,17 +25,17 @@ const outputPrefix = ".muster-pull"
 type output struct {
 	*os.File
 	target  string
-	scratch scratch
+	scratch scratch.Dir
 }
 
 func createOutput(target string, mode fs.FileMode) (output, error) {
-	s, err := newScratch(filepath.Dir(target), outputPrefix)
+	s, err := scratch.New(filepath.Dir(target), outputPrefix)
 	if err != nil {
 		return output{}, err
 	}
-	f, err := os.OpenFile(filepath.Join(s.path(), "partial"), os.O_RDWR|os.O_CREATE|os.O_EXCL, mode)
+	f, err := os.OpenFile(filepath.Join(s.Name(), "partial"), os.O_RDWR|os.O_CREATE|os.O_EXCL, mode)
 	if err != nil {
-		s.remove()
+		s.Remove()
 		return output{}, err
 	}
 	return output{f, target, s}, nil
@@ -69,7 +70,7 @@ func (o output) commitNewSIF() error {
 // cleanUp removes the scratch, and so the file unless it was committed.
 func (o output) cleanUp() {
 	_ = o.Close()
-	o.scratch.remove()
+	o.scratch.Remove()
 }
 
 // removePartial deletes a failed conversion's file. If that is an output, its scratch goes too, since the wrapper may have been killed.
@@ -109,7 +110,7 @@ func replaceFile(file string, mode fs.FileMode, write func(*os.File) error) erro
 		return err
 	}
 	defer to.cleanUp()
-	defer removeOnSignal(to.scratch.path())()
+	defer removeOnSignal(to.scratch.Name())()
 	if err := write(to.File); err != nil {
 		return err
 	}

@@ -13,7 +13,7 @@ func TestNextPullRemovesPartialFile(t *testing.T) {
 		t.Fatal(err)
 	}
 	killed.Close()
-	killed.scratch.dir.Close() // all that SIGKILL does
+	killed.scratch.Close() // all that SIGKILL does
 	failure := errors.New("failure")
 	if err := replaceFile(dir+"/b.sif", sifMode, func(*os.File) error { return failure }); !errors.Is(err, failure) {
 		t.Errorf("error: %v", err)

@@ -17,6 +17,7 @@ import (
 	"github.com/muster-hpc/muster/cmd/muster/internal/container/apptainer"
 	"github.com/muster-hpc/muster/cmd/muster/internal/open"
 	"github.com/muster-hpc/muster/cmd/muster/internal/open/jobswarm"
+	"github.com/muster-hpc/muster/cmd/muster/internal/scratch"
 	"github.com/muster-hpc/muster/ztoc"
 )
 
@@ -132,7 +133,7 @@ func dropLeftovers(st *store.Store, cache apptainer.Cache, mounting string) {
 // It also removes what killed conversions have left.
 func DropLeftovers(st *store.Store) {
 	for _, dir := range ConversionDirs() {
-		removeIfAbandoned(dir)
+		scratch.RemoveIfAbandoned(dir)
 	}
 	for _, cache := range apptainer.FindCaches() {
 		dropLeftovers(st, cache, "")

@@ -77,7 +77,7 @@ func (c Container) Write(ctx context.Context, partial, target string) error {
 		"-noappend", "-no-progress", "-exit-on-error", "-mem", "256M", "-comp", "gzip", "-Xcompression-level", "1")
 	cmd.Env = jobenv.For(cmd.Path, os.Environ())
 	cmd.ExtraFiles, cmd.WaitDelay = []*os.File{c.Root, f}, time.Second
-	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true}
+	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true, Pdeathsig: syscall.SIGKILL}
 	if os.Geteuid() != 0 { // root of a user namespace reads the user's files whatever their mode
 		cmd.Args = append(cmd.Args, "-all-root")
 		cmd.SysProcAttr.Cloneflags = unix.CLONE_NEWUSER
@@ -118,11 +118,11 @@ func runWithSignalsBlocked(cmd *exec.Cmd) error {
 	for i := range all.Val {
 		all.Val[i] = ^all.Val[i]
 	}
-	runtime.LockOSThread() // the child inherits this thread's mask
+	runtime.LockOSThread() // the child inherits this thread's mask, and gets its death signal if the thread exits
+	defer runtime.UnlockOSThread()
 	_ = unix.PthreadSigmask(unix.SIG_BLOCK, &all, &before)
 	err := cmd.Start()
 	_ = unix.PthreadSigmask(unix.SIG_SETMASK, &before, nil)
-	runtime.UnlockOSThread()
 	if err != nil {
 		return err
 	}

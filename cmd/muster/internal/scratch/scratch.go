@@ -1,11 +1,11 @@
-package wrapper
+// Package scratch makes temporary directories that the next process removes if their creator was killed.
+package scratch
 
 import (
 	"cmp"
 	"fmt"
 	"os"
 	"path/filepath"
-	"slices"
 	"strconv"
 	"strings"
 	"time"
@@ -15,32 +15,32 @@ import (
 	"github.com/muster-hpc/muster/internal/hostpath"
 )
 
-// A scratch is a conversion's temporary directory. Its creator keeps it locked, so that later conversions can recognize directories
-// left by killed processes. The name includes the creator's process ID for shared file systems, where a lock may not reach
+// A Dir is a temporary directory. Its creator keeps it locked, so that later processes can recognize directories
+// left by killed ones. The name includes the creator's process ID for shared file systems, where a lock may not reach
 // another mount, or another node with the same name.
-type scratch struct{ dir *os.File }
+type Dir struct{ *os.File }
 
-// abandonedAge is when a scratch counts as abandoned even though its creator cannot be checked, as after a reboot.
+// abandonedAge is when a Dir counts as abandoned even though its creator cannot be checked, as after a reboot.
 const abandonedAge = 24 * time.Hour
 
-// newScratch creates a scratch in parent, or else in the default directory for temporary files. It first removes those that
+// New creates a Dir in parent, or else in the default directory for temporary files. It first removes those that
 // this user has abandoned there. Their names have the node's, because locks on directories do not reach other nodes.
-func newScratch(parent, prefix string) (scratch, error) {
-	parent, prefix = cmp.Or(parent, os.TempDir()), ownPrefix(prefix)
-	for _, dir := range scratchesIn(parent, prefix) {
-		removeIfAbandoned(dir)
+func New(parent, prefix string) (Dir, error) {
+	parent = cmp.Or(parent, os.TempDir())
+	for _, dir := range List(parent, prefix) {
+		RemoveIfAbandoned(dir)
 	}
-	path, err := os.MkdirTemp(parent, fmt.Sprintf("%s%s%d-", prefix, pidNamespace(), os.Getpid()))
+	path, err := os.MkdirTemp(parent, fmt.Sprintf("%s%s%d-", ownPrefix(prefix), pidNamespace(), os.Getpid()))
 	if err != nil {
-		return scratch{}, err
+		return Dir{}, err
 	}
 	dir, err := os.Open(path)
 	if err != nil {
 		_ = os.Remove(path)
-		return scratch{}, err
+		return Dir{}, err
 	}
 	_ = unix.Flock(int(dir.Fd()), unix.LOCK_EX) // where that fails, nobody else gets the lock either
-	return scratch{dir}, nil
+	return Dir{dir}, nil
 }
 
 func ownPrefix(prefix string) string {
@@ -48,7 +48,9 @@ func ownPrefix(prefix string) string {
 	return fmt.Sprintf("%s-%d@%s@", prefix, os.Geteuid(), node)
 }
 
-func scratchesIn(parent, prefix string) (dirs []string) {
+// List returns the directories that New has created for this user on this node.
+func List(parent, prefix string) (dirs []string) {
+	prefix = ownPrefix(prefix)
 	entries, _ := os.ReadDir(parent)
 	for _, e := range entries {
 		if strings.HasPrefix(e.Name(), prefix) && e.IsDir() {
@@ -58,18 +60,8 @@ func scratchesIn(parent, prefix string) (dirs []string) {
 	return dirs
 }
 
-const conversionPrefix = "muster-convert"
-
-// ConversionDirs returns the temporary directories of the user's running and killed conversions on this node, in the usual places.
-func ConversionDirs() (dirs []string) {
-	for _, parent := range []string{"/tmp", "/var/tmp", os.TempDir(), os.Getenv("APPTAINER_TMPDIR"), os.Getenv("SINGULARITY_TMPDIR")} {
-		dirs = append(dirs, scratchesIn(parent, ownPrefix(conversionPrefix))...)
-	}
-	slices.Sort(dirs)
-	return slices.Compact(dirs)
-}
-
-func removeIfAbandoned(path string) {
+// RemoveIfAbandoned deletes a directory from List unless its creator may still be using it.
+func RemoveIfAbandoned(path string) {
 	dir, err := os.Open(path)
 	if err != nil {
 		return
@@ -93,7 +85,7 @@ func removeIfAbandoned(path string) {
 	}
 }
 
-// pidNamespace returns a string that identifies this PID namespace among those of all nodes. In a scratch's name, the string precedes
+// pidNamespace returns a string that identifies this PID namespace among those of all nodes. In a Dir's name, the string precedes
 // the process ID.
 func pidNamespace() string {
 	var st unix.Stat_t
@@ -109,9 +101,8 @@ func creatorHasExited(path string) bool {
 	return err == nil && unix.Kill(pid, 0) == unix.ESRCH
 }
 
-func (s scratch) path() string { return s.dir.Name() }
-
-func (s scratch) remove() {
-	_ = os.RemoveAll(s.path())
-	_ = s.dir.Close()
+// Remove deletes the directory with its files.
+func (s Dir) Remove() {
+	_ = os.RemoveAll(s.Name())
+	_ = s.Close()
 }
