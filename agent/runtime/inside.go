@@ -204,7 +204,7 @@ func (s *stage) runCommand() error {
 	if err != nil {
 		fmt.Fprintln(os.Stderr, "muster:", err)
 	}
-	if !reapChildren() {
+	if !reapChildren() || s.lendsTerminal(p) { // the stage's exit kills any remaining processes
 		s.software.release() // the caller may look at its directories once it has the status
 		return s.wire.send(message{Exited: &status}, kept...)
 	}

@@ -188,7 +188,7 @@ var devices = []struct {
 // dev makes a small /dev: the usual nodes, terminals of its own, and the host's /dev/shm, since ranks of
 // one MPI job are in several containers of one host.
 func (s *stage) dev() error {
-	// What follows names files beneath it as the host would, and so does runc: a link of the image would lead them out of it.
+	// What follows names files beneath it as the host would: a link of the image would lead them out of it.
 	if st, err := os.Lstat(filepath.Join(s.root, "dev")); err == nil && !st.IsDir() {
 		return errors.New("the image's /dev is not a directory")
 	}

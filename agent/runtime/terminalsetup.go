@@ -2,6 +2,7 @@ package runtime
 
 import (
 	"os"
+	"slices"
 	"strconv"
 	"strings"
 
@@ -41,6 +42,13 @@ func (s *stage) setUpTerminal(p *process) (streams []*os.File, master *os.File, 
 		streams[unix.Stderr] = slave
 	}
 	return streams, master, os.NewSyscallError("setting the terminal", unix.IoctlSetInt(int(slave.Fd()), unix.TIOCSCTTY, 0))
+}
+
+// lendsTerminal reports whether p is another user's, and has a descriptor of the caller's terminal. Its processes must not outlive the
+// command, because they could read what the caller types afterwards.
+func (s *stage) lendsTerminal(p process) bool {
+	isTerminal := slices.ContainsFunc([]int{unix.Stdin, unix.Stdout, unix.Stderr}, term.IsTerminal)
+	return p.UID != s.uid && isTerminal && !s.o.hasTerminal()
 }
 
 // nameTerminal mounts the caller's terminal on its own path, where ttyname(3) looks for it. Failing that, glibc also finds it
