@@ -4,6 +4,8 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io/fs"
+	"os"
 
 	"github.com/spf13/cobra"
 
@@ -114,6 +116,9 @@ func failedRun(err error) error {
 func (a *app) run(ctx context.Context, r container.Request, f imageFlags) error {
 	if err := config.CheckRuntime(a.cfg.Run.Runtime); err != nil {
 		return usagef("--runtime %v", err)
+	}
+	if file, err := os.Stat(a.configFile); err == nil && file.Mode()&(fs.ModeNamedPipe|fs.ModeSocket) != 0 {
+		return usagef("--config is a pipe, but the image's server has to read it again: give a file")
 	}
 	r.WritableSize, r.Entry = int64(a.cfg.Run.WritableSize), a.cfg.Entry
 	r.HandOver, r.Notes = a.handOver, a.notes()

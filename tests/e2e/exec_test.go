@@ -79,5 +79,6 @@ func TestJobRoutesGetTheSitesMountsAndRefuseWhatTheyCannotHide(t *testing.T) {
 		}
 		start("APPTAINER_CONTAINALL=1").expectFailure(t, 125, "APPTAINER_CONTAINALL")
 	}
+	h.program("bash", "-c", `$MUSTER --config <(echo 'pull: never') exec $IMAGE id`).expectFailure(t, 125, "pipe")
 	h.muster("exec", h.dir+"/app.sif").expectFailure(t, 125, "COMMAND")
 }
