@@ -11,7 +11,7 @@
 static const char starts_container_pattern[] =
 	"^(([^#]|[^#[:space:]]#+)*[^#[:alnum:]_])?"
 	"(srun|flux[[:blank:]]+(run|submit|bulksubmit|batch)|MUSTER_ROOTFS|MUSTER_BUNDLE|ch-run|"
-	"(muster|apptainer|singularity|enroot|podman|docker)([[:blank:]].*)?[[:blank:]](run|exec|shell|start))([^[:alnum:]_]|$)";
+	"(muster|apptainer|singularity|enroot|podman|docker)([[:blank:]].*)?[[:blank:]](run|exec|shell|start))([^[:alnum:]_.-]|$)";
 
 // script_refusal returns why a job with these options must not run the batch script at path on the host, or NULL.
 static const char *script_refusal(const char *job, const char *path)

@@ -6,7 +6,7 @@ import "regexp"
 // regular expression, which jobhooks/slurm/spank/script.h repeats.
 const startsContainerPattern = `^(([^#]|[^#[:space:]]#+)*[^#[:alnum:]_])?` +
 	`(srun|flux[[:blank:]]+(run|submit|bulksubmit|batch)|MUSTER_ROOTFS|MUSTER_BUNDLE|ch-run|` +
-	`(muster|apptainer|singularity|enroot|podman|docker)([[:blank:]].*)?[[:blank:]](run|exec|shell|start))([^[:alnum:]_]|$)`
+	`(muster|apptainer|singularity|enroot|podman|docker)([[:blank:]].*)?[[:blank:]](run|exec|shell|start))([^[:alnum:]_.-]|$)`
 
 // AllowsScript reports whether a batch job with an image may run this script. The script itself runs on the host, so it must start a
 // step or a container, unless the user has said that it need not.

@@ -17,6 +17,7 @@ func TestAllowsScript(t *testing.T) {
 		"singularity exec a.sif b":                         true,
 		`bwrap --bind "${MUSTER_ROOTFS}" / a`:              true,
 		"python3 a.py":                                     false,
+		"python3 ~/srun-tests/srun.py":                     false,
 		"mpirun ./a":                                       false,
 		"#SBATCH -J srun\n# srun a\n  #srun a\nb # srun":   false,
 		"./misrun; srunner; sbatch a; flux --parent batch": false,
