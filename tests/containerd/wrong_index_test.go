@@ -22,7 +22,6 @@ func TestWrongIndexStaysWithItsImage(t *testing.T) {
 			h.pull(first)
 			h.start(first).expect("cat wrong", content)
 			if name == "a digest" {
-				h.ctr("images", "rm", first) // as when its tag has moved
 				second = strings.TrimSuffix(first, ":latest") + "@" + digest
 			}
 			h.pull(second)

@@ -113,11 +113,7 @@ func expectHold(c *cell, src *source) {
 // digestNamesFiles checks that a wrong attached index changes no image that is named by its digest, also after a start by its tag.
 func digestNamesFiles(c *cell) {
 	src := c.newSource(large).withWrongIndex()
-	if c.route.scheduler == containerdName {
-		c.omit("the CRI does not pull a digest that it has under a tag; tests/containerd covers shared snapshots")
-	} else {
-		c.runJob(src, stepOptions{}, src.version, src.late)
-	}
+	c.runJob(src, stepOptions{}, src.version, src.late)
 	if c.route.name == "wrapper" || c.route.scheduler == containerdName { // these take no tag beside a digest
 		src.image = strings.TrimSuffix(src.image, ":latest")
 	}

@@ -95,12 +95,14 @@ func (c *Client) Records(ctx context.Context) (list []Record, _ error) {
 func isAddedByCRI(r *imagesapi.Image, all []*imagesapi.Image) bool {
 	repository, _, hasDigest := strings.Cut(r.Name, "@")
 	isTagged := func(other *imagesapi.Image) bool {
-		return strings.HasPrefix(other.Name, repository+":") && other.Target.GetDigest() == r.Target.GetDigest()
+		isOlder := !other.CreatedAt.AsTime().After(r.CreatedAt.AsTime())
+		return strings.HasPrefix(other.Name, repository+":") && other.Target.GetDigest() == r.Target.GetDigest() && isOlder
 	}
 	isID := strings.HasPrefix(r.Name, "sha256:") && slices.ContainsFunc(all, func(other *imagesapi.Image) bool {
 		return other != r && other.Target.GetDigest() == r.Target.GetDigest()
 	})
-	isDigestOfTag := hasDigest && r.Labels["io.cri-containerd.image"] == "managed" && slices.ContainsFunc(all, isTagged)
+	wasPulled := r.UpdatedAt.AsTime().After(r.CreatedAt.AsTime()) // a pull updates the record with its name
+	isDigestOfTag := hasDigest && !wasPulled && r.Labels["io.cri-containerd.image"] == "managed" && slices.ContainsFunc(all, isTagged)
 	return isID || isDigestOfTag
 }
 
