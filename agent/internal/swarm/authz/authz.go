@@ -160,6 +160,11 @@ func (z *Authorizer) RefuseUser(image string, uid uint32) {
 // RefuseAnonymous records that the registry has refused an image without credentials, so its repository is no longer public.
 func (z *Authorizer) RefuseAnonymous(image string) { z.saveVerdict(repositoryOf(image), anybody) }
 
+// RefusedAnonymous reports whether RefuseAnonymous has cancelled an approval of the image that might still be valid.
+func (z *Authorizer) RefusedAnonymous(image string) bool {
+	return time.Since(z.verdict(repositoryOf(image), anybody)) < publicTTL && z.publicAt(image).IsZero()
+}
+
 // RefusedSince reports whether the registry has refused a user an image of the same repository at or after a time, which may be zero.
 func (z *Authorizer) RefusedSince(image string, uid uint32, since time.Time) bool {
 	refused := z.verdict(repositoryOf(image), user(uid))

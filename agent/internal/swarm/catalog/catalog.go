@@ -81,6 +81,9 @@ func indexKey(layer ztoc.Digest) ztoc.Digest { return ztoc.DigestOf([]byte("inde
 func profileKey(start string) ztoc.Digest { return ztoc.DigestOf([]byte("profile " + start)) }
 
 func imageKey(ref origin.Reference, platform string) ztoc.Digest {
+	if ref.Digest != "" {
+		ref.Tag = ""
+	}
 	return ztoc.DigestOf([]byte("image " + ref.String() + " " + cmp.Or(platform, origin.DefaultPlatform())))
 }
 

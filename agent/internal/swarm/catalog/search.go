@@ -152,11 +152,16 @@ func (s *Search) holders(ctx context.Context, count int, keys ...ztoc.Digest) (c
 
 // Image returns what an earlier job got for a registry's reference. The caller must verify it (origin.Replay).
 func (s *Search) Image(ctx context.Context, ref origin.Reference) (origin.Image, bool) {
-	defer s.askingPeers()()
-	key := imageKey(ref, s.job.Platform)
-	if img, ok := s.c.images.Get(key); ok || ref.IsLocal() {
+	if img, ok := s.c.images.Get(imageKey(ref, s.job.Platform)); ok || ref.IsLocal() {
 		return img.Image, !ref.IsLocal()
 	}
+	return s.PublicImage(ctx, ref)
+}
+
+// PublicImage is like Image, but asks only peers, which have none for others unless the registry has served it anonymously.
+func (s *Search) PublicImage(ctx context.Context, ref origin.Reference) (origin.Image, bool) {
+	defer s.askingPeers()()
+	key := imageKey(ref, s.job.Platform)
 	for _, a := range poll(ctx, s, s.holders(ctx, 2, key), nil, imageRPC, key) {
 		img, err := image.DecodeImage(s.blob(ctx, a.value, image.MaxResolved, a.from), ref, s.job.Platform)
 		if err == nil {

@@ -50,7 +50,8 @@ type indexRequest struct {
 }
 
 func (c *Catalog) handleImage(_ context.Context, _ string, key ztoc.Digest) (ztoc.BlobRef, error) {
-	if img, ok := c.images.Peek(key); ok && c.Authz.IsPublic(img.blob.Digest) {
+	img, ok := c.images.Peek(key)
+	if ok && c.Authz.IsPublic(img.blob.Digest) && !c.Authz.RefusedAnonymous(pinned(img.Image)) {
 		return img.blob, nil
 	}
 	return ztoc.BlobRef{}, peer.ErrNotHere

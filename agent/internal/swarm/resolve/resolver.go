@@ -167,6 +167,9 @@ func (r *Resolver) resolve(ctx context.Context, q Request, originWait *stopwatch
 	}
 	originWait.Start()
 	found, err := image.Survey(ctx, o)
+	if origin.Unavailable(err) && o.Access == image.AccessRequired {
+		found, err = r.surveyPeersCopy(ctx, q, search, &o, err)
+	}
 	originWait.Stop()
 	surveyed := time.Now()
 	res.layerWait = max(0, surveyed.Sub(firstLayerRequest())) // the difference is negative if no layer was requested
