@@ -21,12 +21,17 @@ func (s *stage) keepWritable(p process, home string) {
 			_ = s.mountOnItself(dir)
 		}
 	}
+	seesHost := !s.isInImage(home) // the program may then take a directory of the node for the node's
 	for _, dir := range s.spec.Caches {
 		if !path.IsAbs(dir) {
 			dir = path.Join("/", home, dir)
 		}
 		mayHaveResults := hostpath.Contains(dir, path.Join("/", s.spec.Workdir)) || hostpath.Contains(dir, home)
-		if !mayHaveResults && s.isInImage(dir) && s.makeCache(dir, p) == nil {
+		if mayHaveResults || !s.isInImage(dir) {
+			continue
+		}
+		hidesNodesDir := seesHost && unix.Access(dir, unix.F_OK) == nil
+		if !hidesNodesDir && s.makeCache(dir, p) == nil {
 			_ = s.mountOnItself(dir)
 		}
 	}

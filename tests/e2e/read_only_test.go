@@ -38,3 +38,19 @@ func TestOnlyTemporaryFilesAndCachesAreWritable(t *testing.T) {
 	}
 	h.muster("run", "--writable", "--read-only", ref, "cat").expectFailure(t, 125, "--writable")
 }
+
+// A job's program may mean the node's directory, so a write to it must not be discarded.
+func TestImagesCacheDoesNotHideTheNodesDirectory(t *testing.T) {
+	t.Parallel()
+	entries, err := images.Programs("/bin/sh", "/bin/mkdir")
+	if err != nil {
+		t.Fatal(err)
+	}
+	ref := made(t, "cache-of-node", images.Image{
+		Config: images.RunConfig{Env: []string{"PATH=/bin", "HF_HOME=/srv", "PIP_CACHE_DIR=/wheels"}}, Layers: []images.Blob{images.Layer(entries...)},
+	})
+	r := newHost(t, somebody).must("exec", ref, "sh", "-c", `for d in /srv /wheels; do if mkdir -p $d/new 2>/dev/null; then echo $d; fi; done`)
+	if r.stdout != "/wheels\n" {
+		t.Errorf("these are writable: %q", r.stdout)
+	}
+}

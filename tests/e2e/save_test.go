@@ -48,7 +48,8 @@ func TestSave(t *testing.T) {
 			until ls .muster-save-*/partial >/dev/null 2>&1; do kill -0 $!; sleep 0.05; done
 			kill $!; until grep -q 'not saved unless' said; do kill -0 $!; sleep 0.05; done; kill -9 $!; wait $! || echo $?
 			$MUSTER exec --save env.sqsh $IMAGE sh -c :; ls -A`,
-			"137\nenv.sqsh\nsaid"},
+			"137\nenv.sqsh\nsaid",
+		},
 		"an impossible path is refused first": {`
 			$MUSTER exec --save missing/env.sqsh $IMAGE sh -c 'echo ran' 2>/dev/null || echo $?`, "125"},
 	} {

@@ -40,7 +40,7 @@ var prefixes = []string{"SINGULARITY", "APPTAINER"}
 // unsupported are the settings of Apptainer that hide something from the program, keep its writes, or change where and as whom it runs.
 var unsupported = strings.Fields(`COMPAT CONTAIN CONTAINALL NO_HOME NO_MOUNT NO_ENV HOME SCRATCH SCRATCHDIR
 	MOUNT FUSESPEC DATA OVERLAY OVERLAYIMAGE WRITABLE ENV ENV_FILE CWD PWD TARGET_CWD TARGET_PWD FAKEROOT SECURITY DROP_CAPS NO_PRIVS
-	PID IPC NET UTS UNSHARE_PID UNSHARE_IPC UNSHARE_NET UNSHARE_UTS NETNS_PATH HOSTNAME`)
+	PID IPC NET NETWORK UTS UNSHARE_PID UNSHARE_IPC UNSHARE_NET UNSHARE_UTS NETNS_PATH HOSTNAME`)
 
 // hostOf reads the caller's variables. It fails if they have an unsupported setting, or one of alsoUnsupported.
 func hostOf(c Caller, alsoUnsupported ...string) (h host, err error) {
