@@ -3,6 +3,7 @@ package runtime
 import (
 	"fmt"
 	"os"
+	"time"
 
 	"golang.org/x/sys/unix"
 )
@@ -22,6 +23,15 @@ func (s *Session) FinalRoot() FinalRoot {
 		final.Holder = s.pid
 	}
 	return final
+}
+
+// writersWait is how long the processes that a command has left may go on writing to a root that is kept. Daemons never exit.
+const writersWait = 30 * time.Second
+
+func awaitWriters() {
+	for deadline := time.Now().Add(writersWait); reapChildren() && time.Now().Before(deadline); {
+		time.Sleep(10 * time.Millisecond)
+	}
 }
 
 // cloneRoot returns the files of a FinalRoot if the options ask for them. The stage must not have changed its root yet.

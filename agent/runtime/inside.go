@@ -173,8 +173,12 @@ func (s *stage) runCommand() error {
 	s.released = make(chan struct{})
 	go s.followFront()
 	s.spec, s.jobDirs, s.command = m.Spec.Root, m.JobDirs, m.Spec.Command
+	rootMayInstall := !s.user && !s.spec.ReadOnly
+	if s.spec.RemapRoot || rootMayInstall {
+		s.spec.Binds = withoutHostAccounts(s.spec.Binds)
+	}
 	if s.spec.RemapRoot {
-		s.spec.Binds, s.jobDirs = withoutHostAccounts(s.spec.Binds), append(s.jobDirs, "/root")
+		s.jobDirs = append(s.jobDirs, "/root")
 	}
 	if err := s.openSources(s.spec.Binds); err != nil {
 		return err
@@ -203,6 +207,9 @@ func (s *stage) runCommand() error {
 	}
 	if err != nil {
 		fmt.Fprintln(os.Stderr, "muster:", err)
+	}
+	if s.o.KeepRoot && status.Code == 0 {
+		awaitWriters()
 	}
 	if !reapChildren() || s.lendsTerminal(p) { // the stage's exit kills any remaining processes
 		s.software.release() // the caller may look at its directories once it has the status

@@ -16,14 +16,17 @@
 
 static volatile sig_atomic_t save_announced;
 
-// save_announce handles SIGTERM while the container is being saved. SIGKILL follows it, after which nothing can be printed.
+// save_announce handles SIGTERM until the container is saved. SIGKILL follows it, after which nothing can be printed.
 static inline void save_announce(int sig)
 {
-	static const char line[] = "muster: saving the container; it was not saved unless a later line says so\n";
+	static const char line[] = "muster: cancelled; the container is not saved unless a later line says so\n";
 
 	(void)sig;
-	if (!save_announced)
-		save_announced = write(2, line, sizeof line - 1) > 0;
+	if (save_announced)
+		return;
+	save_announced = 1;
+	if (write(2, line, sizeof line - 1) < 0)
+		return; // nobody reads the task's output any more
 }
 
 // save_request sends muster the container's root without the mounts on it, dir unless that is NULL, and whether the task has failed. It waits for the
@@ -95,7 +98,7 @@ static inline pid_t save_guard(pid_t group)
 static inline void save_supervise(const char *name, const char *dir, int relay)
 {
 	sigset_t all, before;
-	int status = 0, cancelled = 0, failed;
+	int status = 0, cancelled, failed;
 	pid_t child, guard;
 
 	if (dir && access(dir, W_OK)) {
@@ -118,15 +121,16 @@ static inline void save_supervise(const char *name, const char *dir, int relay)
 	while (waitpid(child, &status, WNOHANG) == 0) {
 		int sig = sigwaitinfo(&all, NULL);
 
-		cancelled |= sig == SIGTERM;
+		if (sig == SIGTERM)
+			save_announce(sig);
 		if (relay && sig > 0 && sig != SIGCHLD) // Flux makes each task a process group, and signals all of it
 			kill(getpgid(child) == child ? -child : child, sig);
 	}
 	if (guard > 0 && !kill(guard, SIGKILL))
 		waitpid(guard, NULL, 0);
-	cancelled |= WIFSIGNALED(status) && WTERMSIG(status) == SIGTERM;
-	if (cancelled)
+	if (WIFSIGNALED(status) && WTERMSIG(status) == SIGTERM)
 		save_announce(SIGTERM);
+	cancelled = save_announced;
 	sigaction(SIGTERM, &(struct sigaction){ .sa_handler = save_announce, .sa_flags = SA_RESTART }, NULL);
 	sigdelset(&all, SIGTERM);
 	sigprocmask(SIG_SETMASK, &all, NULL);

@@ -36,15 +36,20 @@ func TestSave(t *testing.T) {
 			cat ready >/dev/null; kill $!; wait $! || echo $?; grep -c 'is saved as' said; show env.sqsh`,
 			"143\n1\ncancelled image image /app",
 		},
-		"a background process goes on": {
+		"a writer in the background is waited for": {
 			`
-			mkfifo go done; $MUSTER exec --save env.sqsh $IMAGE sh -c 'echo early >/added; (cat go; echo late >done) >/dev/null 2>&1 &'
-			show env.sqsh; echo >go; cat done`,
-			"early image image /app\nlate",
+			$MUSTER exec --save env.sqsh $IMAGE bash -c '(until [ $SECONDS -ge 2 ]; do :; done; echo late >/added) &'; show env.sqsh`,
+			"late image image /app",
+		},
+		"a daemon goes on": {
+			`
+			mkfifo go done; $MUSTER exec --save env.sqsh $IMAGE sh -c 'echo early >/added; (cat go; echo late >done) >/dev/null 2>&1 & exit 1' 2>said || :
+			grep -c 'left processes' said; show env.sqsh; echo >go; cat done`,
+			"1\nearly image image /app\nlate",
 		},
 		"a killed save leaves nothing to the next": {
 			`
-			$MUSTER exec --save env.sqsh $IMAGE sh -c 'truncate -s 100G /slow; (while :; do :; done) &' 2>said &
+			$MUSTER exec --save env.sqsh $IMAGE sh -c 'truncate -s 100G /slow; (while :; do :; done) & exit 1' 2>said &
 			until ls .muster-save-*/partial >/dev/null 2>&1; do kill -0 $!; sleep 0.05; done
 			kill $!; until grep -q 'not saved unless' said; do kill -0 $!; sleep 0.05; done; kill -9 $!; wait $! || echo $?
 			$MUSTER exec --save env.sqsh $IMAGE sh -c :; ls -A`,
@@ -59,5 +64,17 @@ func TestSave(t *testing.T) {
 				t.Errorf("%+v, want %q", r, c.want)
 			}
 		})
+	}
+}
+
+// A package may add an account.
+func TestRootSavesTheImagesAccounts(t *testing.T) {
+	t.Parallel()
+	h := newHost(t, 0)
+	h.env = newJobHost(t, "save-accounts").env
+	r := h.program("bash", "-ec", `cd; $MUSTER exec --save env.sqsh $IMAGE sh -c 'echo svc:x:9: >>/etc/group'
+		$MUSTER run --entrypoint= ./env.sqsh cat /etc/group`)
+	if r.stdout != "root:x:0:\nsvc:x:9:\n" {
+		t.Errorf("%+v", r)
 	}
 }

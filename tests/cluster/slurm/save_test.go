@@ -77,6 +77,11 @@ func TestSaveOfFailedTasks(t *testing.T) {
 	c.prints(out, "written")
 	c.ok("scancel", id)
 	c.prints(out, "env.sqsh.failed")
+
+	id, out = c.batch(save + `sh -c 'trap "" TERM; echo killed >/which; echo written; while :; do :; done'`)
+	c.prints(out, "written")
+	c.ok("scancel", id)
+	c.prints(out, "container is not saved")
 	c.same(c.script(show), "good", "last")
 }
 

@@ -50,6 +50,9 @@ func (p *plan) save(c container, code int, terminated <-chan os.Signal) error {
 	}
 	defer dir.Remove()
 	final, partial := c.session.FinalRoot(), dir.Name()+"/partial"
+	if final.Holder != 0 {
+		fmt.Fprintln(os.Stderr, "muster: the command has left processes running; what they write to the image from now on is not saved")
+	}
 	written := make(chan error)
 	go func() {
 		written <- save.Container{
@@ -61,7 +64,7 @@ func (p *plan) save(c container, code int, terminated <-chan os.Signal) error {
 	select {
 	case err = <-written:
 	case <-terminated: // SIGKILL may follow, after which nothing can be printed
-		fmt.Fprintln(os.Stderr, "muster: saving the container; it was not saved unless a later line says so")
+		fmt.Fprintln(os.Stderr, "muster: cancelled; the container is not saved unless a later line says so")
 		notice, err = "the container is saved as "+p.Save, <-written
 	}
 	switch {
