@@ -13,7 +13,7 @@ import (
 // musterSwitches returns the flags that do not take the next word as their value. A test of the commands checks that the list is
 // complete.
 var musterSwitches = sync.OnceValue(func() []string {
-	names := strings.Fields(`entry force help json no-rank quiet raw read-only require-lazy squashfs tty writable`)
+	names := strings.Fields(`entry force help json no-rank pid quiet raw read-only require-lazy squashfs tty writable`)
 	for _, s := range config.Settings(new(config.Config)) {
 		if s.Value.Kind() == reflect.Bool {
 			names = append(names, s.Flag())
