@@ -3,6 +3,7 @@ package e2e
 import (
 	"bytes"
 	"crypto/rand"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"net"
@@ -51,7 +52,8 @@ var settingChecks = []struct {
 	{"index.span-size", checkSpanSize, nil},
 	{"index.location", checkIndexLocation, nil},
 	{"index.use", checkIndexUse, nil},
-	{"index.trust", checkIndexTrust, exemptions{routeDirect: noPeers}},
+	{"index.trust", checkIndexTrust, nil},
+	{"index.trust-attached", checkTrustAttached, nil},
 	{"network.control", checkControlNetwork, exemptions{routeDirect: noPeers, routeTasks: noGossip}},
 	{"network.data", checkDataNetwork, exemptions{routeDirect: noPeers}},
 	{"network.port", checkPeerPort, exemptions{routeDirect: noPeers, routeTasks: "each job derives its own ports"}},
@@ -271,6 +273,15 @@ func checkIndexTrust(_ *testing.T, s *site) {
 	s.builtIndex(512 << 10)
 }
 
+func checkTrustAttached(t *testing.T, s *site) {
+	ref := s.registry.Addr + "/settings-indexed"
+	var image struct{ Digest string }
+	noError(t, json.Unmarshal([]byte(newHost(t, 0).must("preflight", "--json", ref).stdout), &image))
+	s.start(s.set("true"))
+	s.pull(ref + "@" + image.Digest)
+	s.builtNoIndex()
+}
+
 func checkIndexPush(t *testing.T, s *site) {
 	ref := made(t, "settings-"+strings.ToLower(rand.Text()), settingsImage()) // without an index of an earlier run
 	s.start(s.set("true"))
@@ -285,11 +296,16 @@ func checkIndexLocation(t *testing.T, s *site) {
 	noError(t, os.Chmod(dir, 0o755))
 	s.start(s.set(dir))
 	s.pull(ref)
+	s.builtNoIndex()
+}
+
+// builtNoIndex checks that every node has used a published index of settingsImage.
+func (s *site) builtNoIndex() {
 	for _, n := range s.nodes {
 		trusted := n.puller.store + "/files/ztoc/" + ztoc.Digest(settingsImage().Layers[0].Descriptor.Digest).Hex()
 		indexes, _ := filepath.Glob(trusted + "-????????????????")
 		if _, err := os.Stat(trusted); err == nil || len(indexes) == 0 {
-			t.Errorf("%s has built an index, or has none from the location: %v", n.name, indexes)
+			s.t.Errorf("%s has built an index, or has no published one: %v", n.name, indexes)
 		}
 	}
 }
