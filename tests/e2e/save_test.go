@@ -36,6 +36,13 @@ func TestSave(t *testing.T) {
 			cat ready >/dev/null; kill $!; wait $! || echo $?; grep -c 'is saved as' said; show env.sqsh`,
 			"143\n1\ncancelled image image /app",
 		},
+		"an interrupted writer replaces nothing": {
+			`
+			$MUSTER exec --save env.sqsh $IMAGE sh -c 'echo good >/added'
+			mkfifo ready; set -m; $MUSTER exec --save env.sqsh $IMAGE sh -c '(echo half >/added; echo >ready; while :; do :; done) &' 2>said &
+			cat ready >/dev/null; kill -HUP -$!; wait $! || echo failed; show env.sqsh; show env.sqsh.failed`,
+			"failed\ngood image image /app\nhalf image image /app",
+		},
 		"a writer in the background is waited for": {
 			`
 			$MUSTER exec --save env.sqsh $IMAGE bash -c '(until [ $SECONDS -ge 2 ]; do :; done; echo late >/added) &'; show env.sqsh`,

@@ -68,7 +68,7 @@ func TestSaveOfFailedTasks(t *testing.T) {
 	c.same(c.script(
 		save+`sh -c 'echo first >/which; exit 1' 2>/dev/null || echo env.*`,
 		save+`sh -c 'echo good >/which' 2>/dev/null`,
-		save+`sh -c 'echo half >/which; exit 1' 2>&1 | grep -o 'saved as .*/env.sqsh.failed' | wc -l`, show,
+		save+`sh -c 'echo half >/which; exit 1' 2>&1 | grep -o 'is in .*/env.sqsh.failed' | wc -l`, show,
 		save+`sh -c 'echo cancelled >/which; : >ready; while :; do :; done' 2>/dev/null &`,
 		`until [ -e ready ]; do sleep 0.1; done; scancel -s TERM $SLURM_JOB_ID.5; wait`, show),
 		"env.sqsh", "1", "good", "half", "good", "cancelled")

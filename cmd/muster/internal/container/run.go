@@ -63,7 +63,9 @@ func Run(ctx context.Context, r Request) (int, error) {
 	signals := make(chan os.Signal, 16)
 	runtime.Notify(signals)
 	terminated := make(chan os.Signal, 1)
-	signal.Notify(terminated, syscall.SIGTERM)
+	if p.Save != "" {
+		signal.Notify(terminated, syscall.SIGTERM, syscall.SIGINT, syscall.SIGHUP)
+	}
 	code := 0
 	spec, err := p.spec(c.config)
 	if err == nil {
@@ -71,8 +73,11 @@ func Run(ctx context.Context, r Request) (int, error) {
 	}
 	if err == nil && p.Save != "" {
 		err = p.save(c, code, terminated)
-		if err != nil {
-			err = fmt.Errorf("the container was not saved as %s: %w", p.Save, err)
+		if err != nil && code != 0 { // the command's exit code says more
+			fmt.Fprintln(os.Stderr, "muster: the container was not saved:", err)
+			err = nil
+		} else if err != nil {
+			err = fmt.Errorf("the container was not saved: %w", err)
 		}
 	}
 	info, closeErr := c.close()

@@ -36,10 +36,11 @@ func (p *plan) checkSave() (err error) {
 	return nil
 }
 
-// save writes a container whose command has exited. terminated receives SIGTERM, which does not interrupt it: a scheduler sends that
-// at a job's time limit, and the command's work would be lost.
+// save writes a container whose command has exited. terminated has any signal that has asked the command to end. Only Ctrl-C interrupts
+// the saving: a scheduler sends SIGTERM at a job's time limit, and the command's work would be lost.
 func (p *plan) save(c container, code int, terminated <-chan os.Signal) error {
-	hasFailed := code != 0 || len(terminated) > 0
+	final := c.session.FinalRoot()
+	hasFailed := code != 0 || len(terminated) > 0 || final.Holder != 0
 	ctx, cancel := context.WithTimeout(context.Background(), save.Timeout)
 	defer cancel()
 	ctx, stop := signal.NotifyContext(ctx, os.Interrupt)
@@ -49,9 +50,9 @@ func (p *plan) save(c container, code int, terminated <-chan os.Signal) error {
 		return err
 	}
 	defer dir.Remove()
-	final, partial := c.session.FinalRoot(), dir.Name()+"/partial"
+	partial := dir.Name() + "/partial"
 	if final.Holder != 0 {
-		fmt.Fprintln(os.Stderr, "muster: the command has left processes running; what they write to the image from now on is not saved")
+		fmt.Fprintln(os.Stderr, "muster: the command has left processes running; end them first, because what they write to the image is not saved")
 	}
 	written := make(chan error)
 	go func() {

@@ -100,15 +100,17 @@ func (c Container) Write(ctx context.Context, partial, target string) error {
 	return errors.Join(f.Chmod(mode), f.Sync())
 }
 
-// KeepFailed gives the file of a container whose command has failed the name target if that is free, and otherwise a name beside it.
-// It returns a sentence for the user, in which target is called shown.
+// KeepFailed gives the file of an unfinished container the name target if that is free, and returns a sentence for the user. Otherwise
+// it gives the file a name beside target, and returns an error. In both, target is called shown.
 func KeepFailed(partial, target, shown string) (notice string, _ error) {
-	const cause = "the command has failed or was cancelled"
+	const cause = "the command has failed, was interrupted or has not finished"
 	if os.Link(partial, target) == nil {
 		return fmt.Sprintf("%s; its container is saved as %s", cause, shown), nil
 	}
-	notice = fmt.Sprintf("%s, so its container does not replace %s; it is saved as %[2]s%s", cause, shown, failedSuffix)
-	return notice, os.Rename(partial, target+failedSuffix)
+	if err := os.Rename(partial, target+failedSuffix); err != nil {
+		return "", err
+	}
+	return "", fmt.Errorf("%s, so %s is unchanged; the result is in %[2]s%s", cause, shown, failedSuffix)
 }
 
 // runWithSignalsBlocked protects a command from the signals that a scheduler sends to all processes of a step. Ignoring them
