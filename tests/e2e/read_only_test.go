@@ -39,7 +39,7 @@ func TestOnlyTemporaryFilesAndCachesAreWritable(t *testing.T) {
 	h.muster("run", "--writable", "--read-only", ref, "cat").expectFailure(t, 125, "--writable")
 }
 
-// A job's program may mean the node's directory, so a write to it must not be discarded.
+// A job's program may mean the node's directory or the user's own variable, so a write to it must not be discarded.
 func TestImagesCacheDoesNotHideTheNodesDirectory(t *testing.T) {
 	t.Parallel()
 	entries, err := images.Programs("/bin/sh", "/bin/mkdir")
@@ -47,9 +47,12 @@ func TestImagesCacheDoesNotHideTheNodesDirectory(t *testing.T) {
 		t.Fatal(err)
 	}
 	ref := made(t, "cache-of-node", images.Image{
-		Config: images.RunConfig{Env: []string{"PATH=/bin", "HF_HOME=/srv", "PIP_CACHE_DIR=/wheels"}}, Layers: []images.Blob{images.Layer(entries...)},
+		Config: images.RunConfig{Env: []string{"PATH=/bin", "HF_HOME=/srv", "PIP_CACHE_DIR=/wheels", "TORCH_HOME=/torch"}},
+		Layers: []images.Blob{images.Layer(entries...)},
 	})
-	r := newHost(t, somebody).must("exec", ref, "sh", "-c", `for d in /srv /wheels; do if mkdir -p $d/new 2>/dev/null; then echo $d; fi; done`)
+	h := newHost(t, somebody)
+	h.env = append(h.env, "TORCH_HOME="+h.dir)
+	r := h.must("exec", ref, "sh", "-c", `for d in /srv /wheels /torch; do if mkdir -p $d/new 2>/dev/null; then echo $d; fi; done`)
 	if r.stdout != "/wheels\n" {
 		t.Errorf("these are writable: %q", r.stdout)
 	}

@@ -86,7 +86,7 @@ func Docker(r Run, image origin.Config) runtime.Spec {
 	spec := runtime.Spec{
 		Root: runtime.HoldOptions{
 			Binds: r.Mounts(), RemapRoot: r.RemapRoot, ReadOnly: !r.Writable, WritableSize: r.WritableSize,
-			Caches: cacheDirs(image.Env, env), Drivers: r.Site.DriversFor(env, r.Environ),
+			Caches: cacheDirs(image.Env, nil, env), Drivers: r.Site.DriversFor(env, r.Environ),
 		},
 		Command: runtime.Command{
 			Args: slices.Concat(entrypoint(image.Entrypoint), image.Cmd), Env: env,
