@@ -11,7 +11,6 @@ import (
 	"github.com/muster-hpc/muster/agent/image"
 	"github.com/muster-hpc/muster/agent/internal/index/layerindex"
 	"github.com/muster-hpc/muster/agent/internal/swarm/authz"
-	"github.com/muster-hpc/muster/agent/internal/swarm/catalog"
 	"github.com/muster-hpc/muster/agent/origin"
 	"github.com/muster-hpc/muster/agent/store"
 	"github.com/muster-hpc/muster/internal/cachedimage"
@@ -125,22 +124,6 @@ func (r *Resolver) isAllowed(q Request, ref origin.Reference, version ztoc.Diges
 	hasRun := last.Digest == img.Digest || q.UID == 0
 	mayRunAgain := hasRun && !r.Authz.RefusedSince(q.Image, q.UID, approved)
 	return mayRunAgain || r.Authz.ImageAllowed(pinned(img), q.UID)
-}
-
-// surveyPeersCopy is for a request that an outage has failed. If it names the digest of a public image that a peer has, surveyPeersCopy
-// relaxes o's access check and surveys that image. Otherwise it returns cause.
-func (r *Resolver) surveyPeersCopy(ctx context.Context, q Request, search *catalog.Search, o *image.Options, cause error) (*image.Surveyed, error) {
-	wasRefused := r.Authz.RefusedSince(q.Image, q.UID, time.Time{}) || r.Authz.RefusedAnonymous(q.Image)
-	if q.ref().Digest == "" || wasRefused {
-		return nil, cause
-	}
-	img, ok := search.PublicImage(ctx, q.ref())
-	if !ok {
-		return nil, cause
-	}
-	image.Keep(o.Store, img, q.Platform)
-	o.Access = image.AccessIfAvailable
-	return image.Survey(ctx, *o)
 }
 
 // startsWithoutRegistry reports whether this node can resolve q from its cache.

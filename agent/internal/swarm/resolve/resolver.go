@@ -69,6 +69,7 @@ func New(ctx context.Context, o Options) *Resolver {
 	peer.Handle(o.Node.Server, outcomeRPC, r.handleOutcome)
 	peer.Handle(o.Node.Server, verdictRPC, r.handleVerdict)
 	peer.Handle(o.Node.Server, decideRPC, r.handleDecide)
+	peer.Handle(o.Node.Server, refusalRPC, r.handleRefusal)
 	return r
 }
 
@@ -172,6 +173,7 @@ func (r *Resolver) resolve(ctx context.Context, q Request, originWait *stopwatch
 	}
 	originWait.Stop()
 	surveyed := time.Now()
+	r.spreadRefusal(ctx, q, err)
 	res.layerWait = max(0, surveyed.Sub(firstLayerRequest())) // the difference is negative if no layer was requested
 	if err != nil {
 		return res, err
