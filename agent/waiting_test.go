@@ -50,8 +50,10 @@ func newTimedJob(t *testing.T, indexed bool) *timedJob {
 	for _, n := range j.nodes {
 		j.request.Hosts = append(j.request.Hosts, n.name+"="+n.agent.Addr())
 	}
+	// A node that gossip has missed learns of a member when it next compares its list with a random peer's, after up to 45 s. That peer
+	// may lack the member too.
 	for _, n := range all {
-		j.until(func() bool { return len(n.agent.Node().Members()) == len(all) })
+		j.within(10*time.Minute, func() bool { return len(n.agent.Node().Members()) == len(all) })
 	}
 	return j
 }
