@@ -20,6 +20,7 @@ func TestWrongIndexStaysWithItsImage(t *testing.T) {
 			digest, err := registry.FalsifyIndex(t.Context(), h.Direct()+"/first:latest", "right", "wrong")
 			h.must(err)
 			h.pull(first)
+			h.pull(first) // as with imagePullPolicy: Always
 			h.start(first).expect("cat wrong", content)
 			if name == "a digest" {
 				second = strings.TrimSuffix(first, ":latest") + "@" + digest

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+	"time"
 
 	contentapi "github.com/containerd/containerd/api/services/content/v1"
 	imagesapi "github.com/containerd/containerd/api/services/images/v1"
@@ -93,17 +94,33 @@ func (c *Client) Records(ctx context.Context) (list []Record, _ error) {
 // isAddedByCRI reports whether r is one of the names that the CRI gives an image beside that of its pull: its ID, and its digest in the
 // repository of a tag.
 func isAddedByCRI(r *imagesapi.Image, all []*imagesapi.Image) bool {
-	repository, _, hasDigest := strings.Cut(r.Name, "@")
-	isTagged := func(other *imagesapi.Image) bool {
-		isOlder := !other.CreatedAt.AsTime().After(r.CreatedAt.AsTime())
-		return strings.HasPrefix(other.Name, repository+":") && other.Target.GetDigest() == r.Target.GetDigest() && isOlder
-	}
-	isID := strings.HasPrefix(r.Name, "sha256:") && slices.ContainsFunc(all, func(other *imagesapi.Image) bool {
-		return other != r && other.Target.GetDigest() == r.Target.GetDigest()
+	others := slices.DeleteFunc(slices.Clone(all), func(other *imagesapi.Image) bool {
+		return other == r || other.Target.GetDigest() != r.Target.GetDigest()
 	})
-	wasPulled := r.UpdatedAt.AsTime().After(r.CreatedAt.AsTime()) // a pull updates the record with its name
-	isDigestOfTag := hasDigest && !wasPulled && r.Labels["io.cri-containerd.image"] == "managed" && slices.ContainsFunc(all, isTagged)
-	return isID || isDigestOfTag
+	repository, _, hasDigest := strings.Cut(r.Name, "@")
+	if !hasDigest || r.Labels["io.cri-containerd.image"] != "managed" {
+		return isID(r) && len(others) > 0
+	}
+	id := r
+	if i := slices.IndexFunc(others, isID); i >= 0 {
+		id = others[i]
+	}
+	return slices.ContainsFunc(others, func(tag *imagesapi.Image) bool {
+		return strings.HasPrefix(tag.Name, repository+":") && isWrittenForTag(r, tag, id)
+	})
+}
+
+func isID(r *imagesapi.Image) bool { return strings.HasPrefix(r.Name, "sha256:") }
+
+// isWrittenForTag reports whether a pull of the tag explains the times of a digest's record. Every pull writes the record of its own
+// name. Older releases of the CRI then rewrite those of the ID, the tag and the digest, in that order.
+func isWrittenForTag(digest, tag, id *imagesapi.Image) bool {
+	created := func(r *imagesapi.Image) time.Time { return r.CreatedAt.AsTime() }
+	updated := func(r *imagesapi.Image) time.Time { return r.UpdatedAt.AsTime() }
+	isUnchanged := updated(digest).Equal(created(digest))
+	isRewritten := updated(id).After(created(id)) && updated(tag).After(updated(id))
+	isLatestPull := updated(tag).After(updated(digest)) || isRewritten
+	return !created(digest).Before(created(tag)) && (isUnchanged || isLatestPull)
 }
 
 func targetOf(r *imagesapi.Image) ocispec.Descriptor {
