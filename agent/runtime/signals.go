@@ -49,6 +49,14 @@ var ignoreAction = signalAction{1} // SIG_IGN
 // underNohup is evaluated before the program installs its handlers.
 var underNohup = signal.Ignored(unix.SIGHUP)
 
+// NotifyEnd is signal.Notify for the signals that ask the command to end.
+func NotifyEnd(c chan<- os.Signal) {
+	signal.Notify(c, unix.SIGTERM, unix.SIGINT)
+	if !underNohup {
+		signal.Notify(c, unix.SIGHUP)
+	}
+}
+
 // sigaction returns the action for sig, and replaces it unless set is nil.
 func sigaction(sig int, set *signalAction) (old signalAction) {
 	_, _, _ = unix.RawSyscall6(unix.SYS_RT_SIGACTION, uintptr(sig),

@@ -40,8 +40,14 @@ func TestSave(t *testing.T) {
 			`
 			$MUSTER exec --save env.sqsh $IMAGE sh -c 'echo good >/added'
 			mkfifo ready; set -m; $MUSTER exec --save env.sqsh $IMAGE sh -c '(echo half >/added; echo >ready; while :; do :; done) &' 2>said &
-			cat ready >/dev/null; kill -HUP -$!; wait $! || echo failed; show env.sqsh; show env.sqsh.failed`,
+			cat ready >/dev/null; kill -TERM -$!; wait $! || echo failed; show env.sqsh; show env.sqsh.failed`,
 			"failed\ngood image image /app\nhalf image image /app",
+		},
+		"a hangup under nohup is no interruption": {
+			`
+			: >env.sqsh; mkfifo ready go; nohup $MUSTER exec --save env.sqsh $IMAGE sh -c 'echo >ready; cat go >/added' 2>said &
+			cat ready >/dev/null; kill -HUP $!; echo kept >go; wait $!; show env.sqsh`,
+			"kept image image /app",
 		},
 		"a writer in the background is waited for": {
 			`

@@ -11,8 +11,6 @@ import (
 	"errors"
 	"fmt"
 	"os"
-	"os/signal"
-	"syscall"
 	"time"
 
 	"github.com/muster-hpc/muster/agent/image"
@@ -64,7 +62,7 @@ func Run(ctx context.Context, r Request) (int, error) {
 	runtime.Notify(signals)
 	terminated := make(chan os.Signal, 1)
 	if p.Save != "" {
-		signal.Notify(terminated, syscall.SIGTERM, syscall.SIGINT, syscall.SIGHUP)
+		runtime.NotifyEnd(terminated)
 	}
 	code := 0
 	spec, err := p.spec(c.config)
