@@ -47,12 +47,13 @@ func TestImagesCacheDoesNotHideTheNodesDirectory(t *testing.T) {
 		t.Fatal(err)
 	}
 	ref := made(t, "cache-of-node", images.Image{
-		Config: images.RunConfig{Env: []string{"PATH=/bin", "HF_HOME=/srv", "PIP_CACHE_DIR=/wheels", "TORCH_HOME=/torch"}},
+		Config: images.RunConfig{Env: []string{"PATH=/bin", "HF_HOME=/srv", "PIP_CACHE_DIR=/wheels", "TORCH_HOME=/torch", "MPLCONFIGDIR=/mpl"}},
 		Layers: []images.Blob{images.Layer(entries...)},
 	})
 	h := newHost(t, somebody)
 	h.env = append(h.env, "TORCH_HOME="+h.dir)
-	r := h.must("exec", ref, "sh", "-c", `for d in /srv /wheels /torch; do if mkdir -p $d/new 2>/dev/null; then echo $d; fi; done`)
+	r := h.must("exec", "-e", "MPLCONFIGDIR=/mpl", ref, "sh", "-c",
+		`for d in /srv /wheels /torch /mpl; do if mkdir -p $d/new 2>/dev/null; then echo $d; fi; done`)
 	if r.stdout != "/wheels\n" {
 		t.Errorf("these are writable: %q", r.stdout)
 	}

@@ -48,7 +48,7 @@ func Apptainer(r Run, image origin.Config) (runtime.Spec, error) {
 	inherited = without(inherited, r.Unset...)
 
 	spec := Docker(r, image)
-	spec.Root.Caches = cacheDirs(image.Env, inherited, spec.Command.Env)
+	spec.Root.Caches = cacheDirs(image.Env, slices.Concat(inherited, r.Env), spec.Command.Env)
 	h.addDirs(&spec)
 	if r.HostDevices {
 		spec.Root.Optional = append(spec.Root.Optional, "/dev")

@@ -20,7 +20,7 @@ var (
 // cacheDirs returns runtime.HoldOptions.Caches for a command with the environment env.
 //
 // Only the image's variables count. A user's variable may name a directory of the host that lacks a bind mount, and a download to
-// it must fail instead of being discarded. So must one for which the image's variable has overridden the user's.
+// it must fail instead of being discarded. So a variable that the user has set too does not count.
 func cacheDirs(image, user, env []string) (dirs []string) {
 	for _, dir := range homeCaches {
 		dirs = append(dirs, path.Join(runtime.Getenv(env, "HOME"), dir))
@@ -31,9 +31,8 @@ func cacheDirs(image, user, env []string) (dirs []string) {
 			matches, _ := path.Match(pattern, name)
 			return matches
 		})
-		own := runtime.Getenv(user, name)
-		overridesUser := own != "" && own != value && name != "TMPDIR" // which schedulers set, and which has nothing to keep
-		if isCache && path.IsAbs(value) && !overridesUser {
+		isUsers := runtime.Getenv(user, name) != "" && name != "TMPDIR" // which schedulers set, and which has nothing to keep
+		if isCache && path.IsAbs(value) && !isUsers {
 			dirs = append(dirs, path.Clean(value))
 		}
 	}

@@ -128,7 +128,7 @@ func (s Step) container(image origin.Config, overrides []string) runtime.Spec {
 		}
 	}
 	spec.Command.Env = append(env, overrides...)
-	spec.Root.Caches = cacheDirs(image.Env, s.Environ, spec.Command.Env)
+	spec.Root.Caches = cacheDirs(image.Env, slices.Concat(s.Environ, overrides), spec.Command.Env)
 	spec.Root.Drivers = s.Site.DriversFor(spec.Command.Env, s.Environ)
 	spec.Root.Drivers.PMILibrary = s.Tasks.PMILibrary
 
