@@ -213,7 +213,8 @@ func TestStepGetsWhatExecGets(t *testing.T) {
 		if execErr != nil || taskErr != nil {
 			t.Fatal(env, execErr, taskErr)
 		}
-		if task.Root.Tree = ""; !reflect.DeepEqual(exec.Root, task.Root) || exec.JobDirs != task.JobDirs {
+		task.Root.Tree = ""
+		if !reflect.DeepEqual(exec.Root, task.Root) || exec.JobDirs != task.JobDirs {
 			t.Errorf("%s:\nexec %+v\nstep %+v", env, exec, task)
 		}
 		for _, name := range []string{"HOME", "PATH", "MODE"} {
